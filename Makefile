@@ -10,6 +10,9 @@ DEMO_STAMP := $(VENV)/.keepstep-demo-installed
 INSTALL := $(RUN)/python -m pip install -q --disable-pip-version-check --no-compile -c $(CONSTRAINTS)
 # The packages' own tests and Transformers' many models are a third of the installed code, and few are ever imported.
 COMPILE := $(RUN)/python -W ignore -m compileall -qq -x 'site-packages/(.*/tests|transformers/models)/'
+# Argument: the environment. Compiles the C code in the checkout, unless its build is current. Keepstep works without
+# it. pytest does the same for its own Python, and in CI fails if it cannot (tests/support/native_code.py).
+BUILD_NATIVE = $(1)/bin/python -m keepstep.native.build || true
 TEST_FLAGS ?=
 DEMO_FLAGS ?=
 SOAK_KILLS ?= 50
@@ -41,6 +44,10 @@ TORCH_UNIT_TESTS := tests/unit/worker/groups/test_gloo.py::test_gloo_behaves_as_
 	tests/unit/model_aware/parallel/test_resets.py tests/unit/model_aware/parallel/test_pipelines.py \
 	tests/unit/transparent/loaders/test_workers.py::test_batches_continue_exactly tests/unit/worker/tensors/test_guard.py \
 	tests/unit/transparent/snapshot/test_views.py::TestUnknownOwners
+# The tests that run again with the Python versions of the extension's functions. The sandbox uses none of those.
+WITHOUT_EXTENSION_TESTS := tests/unit/transparent --ignore tests/unit/transparent/sandbox \
+	tests/unit/worker/tensors tests/unit/worker/mirror tests/transparent/test_generated.py tests/compat/test_checkpoints.py \
+	tests/suites/test_installed.py::test_sample_passes_as_under_torchrun
 TORCH_VENV ?= build/venv-torch-$(TORCH)
 # The builds of `make test-pythons`. .venv covers Python 3.11.
 PYTHONS ?= 3.12 3.13 3.14
@@ -58,7 +65,7 @@ PLAIN_LANES := slow recovery cluster operations compat chaos transparent suites 
 # SUITE restricts a lane to any of the suites gate, promises and extended, and PART=K/N to one of N parts.
 SELECTION = $(addprefix --suite=,$(SUITE)) $(addprefix --part=,$(PART)) $(TEST_FLAGS)
 # The extended suite. Split a share that takes more than 25 minutes on two slow cores.
-SHARES := 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26
+SHARES := 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27
 SHARE_1 := test-recovery test-compat PART=1/2
 SHARE_2 := test-recovery test-compat PART=2/2
 SHARE_3 := test-cluster test-operations test-chaos
@@ -85,6 +92,7 @@ SHARE_23 := test-suites
 SHARE_24 := test-newer-slurm
 SHARE_25 := test-nfs
 SHARE_26 := test-slow
+SHARE_27 := test-without-extension
 JUNIT := build/junit
 # Arguments: the name of the JUnit file, the lanes, the number of processes.
 RUN_LANES = $(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests $(addprefix --lane=,$(2)) \
@@ -101,7 +109,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: help venv venv-cuda venv-cuda-legacy stacks titan pythons kubernetes demo demo-network test retest check docs format \
 	soak soak-gpu soak-world soak-healthy fuzz mutate bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stacks wheel cuda cuda-newest \
-	cuda-legacy nfs newer-slurm pythons torch plain gate promises extended newest all)
+	cuda-legacy nfs newer-slurm pythons torch without-extension plain gate promises extended newest all)
 
 help:
 	@echo "make venv    create $(VENV) from pinned versions"
@@ -128,6 +136,7 @@ help:
 	@echo "  make test-pythons      recover jobs under conda-forge's Python $(PYTHONS) (needs micromamba)"
 	@echo "make kubernetes  install the Kubernetes control plane for test-schedulers (needs micromamba)"
 	@echo "make test-newer-slurm  the Slurm tests on Slurm 24.11 (root, Debian)"
+	@echo "make test-without-extension  snapshots, stored checkpoints and generated scripts with KEEPSTEP_EXTENSION=off"
 	@echo "make test-newest  the promised unmodified scripts with the newest PyTorch and libraries"
 	@echo "make test-torch  a short recovery matrix on another PyTorch (TORCH=2.11.0)"
 	@echo "make check   ruff, mypy, import rules and the documentation build"
@@ -142,6 +151,7 @@ help:
 	@echo "make record-release  store what a release does in tests/compat (root; COMMIT=hash VERSION=0.3.0)"
 
 venv: $(STAMP)
+	@$(call BUILD_NATIVE,$(VENV))
 
 $(RUN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
@@ -162,6 +172,7 @@ $(DEMO_STAMP): constraints.txt pyproject.toml | $(RUN)/python
 	@touch $(DEMO_STAMP)
 
 demo: $(DEMO_STAMP)
+	@$(call BUILD_NATIVE,$(VENV))
 	$(RUN)/keepstep demo --out build/demo $(DEMO_FLAGS)
 
 demo-network: venv
@@ -208,6 +219,11 @@ else
 	PATH="$(abspath build/newer-slurm)/bin:$$PATH" CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest $(SLURM_TESTS) \
 	  -n 3 --durations=15 --junitxml=$(JUNIT)/newer-slurm.xml $(TEST_FLAGS)
 endif
+
+# These tests belong to all three suites, so SUITE does not apply.
+test-without-extension: venv
+	KEEPSTEP_EXTENSION=off CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest $(WITHOUT_EXTENSION_TESTS) \
+	  -n 3 --durations=15 --junitxml=$(JUNIT)/without-extension.xml $(TEST_FLAGS)
 
 test-nfs: venv
 	$(call RUN_LANES,nfs,nfs,2)
@@ -272,7 +288,7 @@ test-wheel: venv
 	  tests/wheel/check_*.py --durations=5 --junitxml=$(JUNIT)/wheel.xml $(SELECTION)
 
 # Argument: the environment. Builds the stub and compiles PyTorch's modules, which would count against a test's timeout.
-PREPARE_STUB = $(1)/bin/python -m tests.cuda.stub -c "import torch._dynamo, torch.distributed.fsdp"
+PREPARE_STUB = $(call BUILD_NATIVE,$(1)); $(1)/bin/python -m tests.cuda.stub -c "import torch._dynamo, torch.distributed.fsdp"
 
 venv-cuda:
 	$(VENV_PYTHON) tests/torch_versions/make_venv.py $(CUDA_VENV) --requirements tests/cuda/requirements.txt
@@ -384,3 +400,4 @@ record-release: venv
 
 clean:
 	rm -rf build .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	find keepstep -name '*.so' -delete

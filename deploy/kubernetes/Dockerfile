@@ -6,12 +6,13 @@
 # PyPI's PyTorch includes the CUDA libraries; the node's container runtime provides the driver.
 FROM python:3.11-slim
 
-# torch.compile needs a compiler at run time. Without the verbs library and its providers, NCCL uses TCP.
+# Keepstep's installation needs a compiler, and so does torch.compile at run time.
+# Without the verbs library and its providers, NCCL uses TCP.
 RUN apt-get update && apt-get install --yes --no-install-recommends g++ libibverbs1 ibverbs-providers \
     && rm -rf /var/lib/apt/lists/*
 
 WORKDIR /opt/keepstep
-COPY pyproject.toml constraints.txt README.md LICENSE ./
+COPY pyproject.toml setup.py constraints.txt README.md LICENSE ./
 COPY keepstep keepstep
 COPY examples examples
 RUN pip install --no-cache-dir --constraint constraints.txt ".[gpu,signatures]"

@@ -11,7 +11,7 @@ from keepstep.inputs.quantities import QuantityError, size_bytes
 PREFIX = "KEEPSTEP_"
 # All names below lack the prefix.
 BESIDES_SETTINGS = (
-    *("CONFIG", "JOB_TOKEN", "WEBHOOK_SECRET", "DISABLE", "FINGERPRINT"),
+    *("CONFIG", "JOB_TOKEN", "WEBHOOK_SECRET", "DISABLE", "EXTENSION", "FINGERPRINT"),
     *("SANDBOX", "SANDBOX_DIR", "LOG_BYTES", "SHARD_LOG_BYTES", "CHECKPOINT_SECRET", "RESUME_DESPITE"),
 )
 # Set by Keepstep for its child processes, or by its tools for the jobs that they start.
@@ -47,6 +47,9 @@ def variable_warnings(environ: Mapping[str, str]) -> list[str]:
     disable = environ.get(f"{PREFIX}DISABLE", "")
     if disable.lower() not in ("", "0", "1", "no", "false", "off"):
         warnings.append(f"{PREFIX}DISABLE={quoted(disable)} is ignored: only 1 turns Keepstep off")
+    extension = environ.get(f"{PREFIX}EXTENSION", "")
+    if extension not in ("", "auto", "off"):
+        warnings.append(f"{PREFIX}EXTENSION={quoted(extension)} is ignored: use auto or off")
     for name in (f"{PREFIX}LOG_BYTES", f"{PREFIX}SHARD_LOG_BYTES"):
         try:
             size_bytes(environ.get(name) or "0", name)

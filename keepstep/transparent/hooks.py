@@ -30,6 +30,7 @@ from keepstep.transparent import (
     collectives,
     library_limits,
     loaders,
+    notices,
     recapture,
     sandbox,
     step_values,
@@ -45,7 +46,7 @@ from keepstep.transparent.restarting.service import restart_evidence
 from keepstep.transparent.takeover.warmup import Restored
 from keepstep.transparent.tensors.optim import traits, zero
 from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, names_in, nccl_name_among
-from keepstep.worker.process import torch_internals
+from keepstep.worker.process import native, torch_internals
 from keepstep.worker.process.cuda_graphs import is_capturing
 from keepstep.worker.process.devices import gpu_of
 from keepstep.worker.process.forked_exit import flush_open_files
@@ -330,6 +331,8 @@ def install(factory: ObserverFactory = _start_worker) -> None:
     _hooks = hooks
     if not sandbox.active():
         sandbox.record_start()
+    if native.notice:
+        notices.add(native.notice)
     catalog.install()
 
 

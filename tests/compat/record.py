@@ -103,6 +103,9 @@ def record(commit: str, release: Path, scratch: Path) -> None:
         (scratch / name).mkdir()
     source = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
     subprocess.run(["tar", "-x"], input=source, cwd=scratch / "keepstep", check=True)
+    if (scratch / "keepstep/keepstep/native").exists():  # releases before 0.7.0 need no build
+        build = [sys.executable, "-m", "keepstep.native.build"]
+        subprocess.run(build, cwd=scratch / "keepstep", check=True, timeout=TIMEOUT_S)
     shutil.copy(HERE / "command_lines.py", scratch)
     is_new = release not in releases()
     if is_new:

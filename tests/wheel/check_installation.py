@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import signal
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -11,9 +13,10 @@ from typing import Any
 import pytest
 
 from tests.support.processes import assert_unprivileged
-from tests.wheel.installation import TIMEOUT_S, Installation, free_endpoint, kill_tree
+from tests.wheel.installation import ENVIRONMENT, TIMEOUT_S, Installation, free_endpoint, kill_tree
 
 STEPS = 32  # two epochs of the quick start
+LOSSES = ("checks run without its C extension", "can change the job's files through native code")
 
 pytestmark = pytest.mark.timeout(1800)
 
@@ -50,7 +53,9 @@ def torchrun_losses(pytorch: Installation) -> list[str]:
     return losses
 
 
-@pytest.mark.parametrize("environment", ["newest", "from_git"])
+@pytest.mark.parametrize(
+    "environment", ["newest", "from_git", "wheel_without_compiler", "git_without_compiler"]
+)
 def test_quick_start_survives_a_kill(
     request: pytest.FixtureRequest, environment: str, torchrun_losses: list[str]
 ) -> None:
@@ -60,17 +65,38 @@ def test_quick_start_survives_a_kill(
     ) as job:
         installed.wait_for_training(job, "quick")
         assert_unprivileged(job.pid)
-        installed.kill_rank("quick", 1)
+        victim = installed.pid_of("quick", 1)
+        mapped_files = Path(f"/proc/{victim}/maps").read_text()
+        os.kill(victim, signal.SIGKILL)
         output, _ = job.communicate(timeout=TIMEOUT_S)
     assert job.returncode == 0, output
     [shown] = last_losses(output)  # the console shows only rank 0
-    [replaced] = last_losses(installed.run("keepstep logs quick --rank 1"))
+    replacement_log = installed.run("keepstep logs quick --rank 1")
+    [replaced] = last_losses(replacement_log)
     assert sorted([shown, replaced]) == torchrun_losses
     [incident] = json.loads(installed.run("keepstep incidents --run quick --json"))
     assert (incident["resolution"], incident["steps_lost"]) == ("rebuilt", 0)
     status = installed.run("keepstep status quick")
     assert f"finished  step {STEPS}  generation 1\n" in status and "finished after" in status
     assert "SIGKILL" in installed.run("keepstep incidents show 1 --run quick")
+
+    is_compiled = not environment.endswith("without_compiler")
+    assert ("/fast_checks." in mapped_files) == is_compiled
+    assert f"{'also' if is_compiled else 'but not'} in the C library" in replacement_log
+    assert [" ".join(output.split()).count(loss) for loss in LOSSES] == [0 if is_compiled else 1] * 2, output
+
+
+def doctor_outcomes(installed: Installation) -> list[str]:
+    checks = json.loads(installed.run("keepstep doctor --slots 1 --json"))["checks"]
+    return [check["outcome"] for check in checks if check["name"] in ("C extension", "sandbox hooks")]
+
+
+def test_libraries_that_doctor_misses_can_be_built_later(sdist_without_compiler: Installation) -> None:
+    installed = sdist_without_compiler
+    assert doctor_outcomes(installed) == ["warning", "warning"]
+    command = [installed.python, "-m", "keepstep.native.build"]
+    subprocess.run(command, cwd=installed.folder, env=ENVIRONMENT, check=True, timeout=TIMEOUT_S)
+    assert doctor_outcomes(installed) == ["ok", "ok"]
 
 
 def test_model_aware_script_survives_a_kill(newest: Installation, baseline: dict[Any, float]) -> None:

@@ -37,10 +37,11 @@ def resolved_alone() -> dict[str, Future[set[str]]]:
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_framework_keeps_its_versions(
-    wheel: Path, resolved_alone: dict[str, Future[set[str]]], framework: str
+    sdist: Path, resolved_alone: dict[str, Future[set[str]]], framework: str
 ) -> None:
+    """The wheel would fit only the Python that has built it."""
     alone = resolved_alone[framework].result()
-    assert alone < resolve(*sorted(alone), f"keepstep[{EXTRAS}] @ {wheel.as_uri()}")
+    assert alone < resolve(*sorted(alone), f"keepstep[{EXTRAS}] @ {sdist.as_uri()}")
 
 
 @pytest.mark.parametrize("version", ["2.15.0a0+abc.nv26.10", "2.4.1+cu121", "3.0.0.dev20280101"])

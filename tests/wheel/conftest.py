@@ -10,13 +10,14 @@ import re
 import secrets
 import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import pytest
 
 from tests.support.users import share_bytecode
 from tests.wheel.installation import (
+    ENVIRONMENT,
     ROOT,
     TIMEOUT_S,
     Installation,
@@ -38,7 +39,7 @@ def workspace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 def repository(workspace: Path) -> Path:
     """A git repository with the working tree. In the checkout, setuptools would pack stale files from build/."""
     source = workspace / "source"
-    ignored = shutil.ignore_patterns(".*", "build", "*.egg-info", "__pycache__", "keepstep-runs")
+    ignored = shutil.ignore_patterns(".*", "build", "*.egg-info", "*.so", "__pycache__", "keepstep-runs")
     shutil.copytree(ROOT, source, ignore=ignored)
     shutil.copy(ROOT / ".gitignore", source)
     # Ignore the user's hooks and signing keys, and variables that name another repository.
@@ -49,9 +50,24 @@ def repository(workspace: Path) -> Path:
 
 
 @pytest.fixture(scope="session")
-def wheel(workspace: Path, repository: Path) -> Path:
-    uv("build", "--wheel", "--out-dir", workspace, repository)
-    return next(workspace.glob("keepstep-*.whl"))
+def no_compiler(workspace: Path) -> dict[str, str]:
+    """The variables of a machine that has git, but no compiler."""
+    programs = workspace / "programs"
+    programs.mkdir()
+    for name in ("git", "git-upload-pack"):
+        (programs / name).symlink_to(shutil.which(name) or name)
+    return {name: value for name, value in ENVIRONMENT.items() if name != "CC"} | {"PATH": str(programs)}
+
+
+@pytest.fixture(scope="session")
+def sdist(workspace: Path, repository: Path) -> Path:
+    uv("build", "--sdist", "--out-dir", workspace, repository)
+    return next(workspace.glob("keepstep-*.tar.gz"))
+
+
+@pytest.fixture(scope="session")
+def wheel(pytorch: Installation, sdist: Path) -> Path:
+    return build_wheel(pytorch, sdist, "wheel", ENVIRONMENT)
 
 
 @pytest.fixture(scope="session")
@@ -65,14 +81,32 @@ def pytorch(workspace: Path) -> Installation:
 
 
 @pytest.fixture(scope="session")
-def newest(pytorch: Installation, wheel: Path) -> Installation:
-    """The wheel without extras, with the versions that pip selects."""
-    return install_with_pip(pytorch, "newest", str(wheel))
+def newest(pytorch: Installation, wheel: Path, no_compiler: dict[str, str]) -> Installation:
+    """The wheel without extras, with the versions that pip selects. Only its build had a compiler."""
+    return install_with_pip(pytorch, "newest", str(wheel), no_compiler)
+
+
+@pytest.fixture(scope="session")
+def wheel_without_compiler(pytorch: Installation, sdist: Path, no_compiler: dict[str, str]) -> Installation:
+    wheel = build_wheel(pytorch, sdist, "wheel-without-libraries", no_compiler)
+    return install_with_pip(pytorch, "wheel-without-compiler", str(wheel), no_compiler)
 
 
 @pytest.fixture(scope="session")
 def from_git(pytorch: Installation, repository: Path) -> Installation:
-    return install_with_pip(pytorch, "from-git", f"git+{repository.as_uri()}")
+    return install_with_pip(pytorch, "from-git", f"git+{repository.as_uri()}", ENVIRONMENT)
+
+
+@pytest.fixture(scope="session")
+def git_without_compiler(
+    pytorch: Installation, repository: Path, no_compiler: dict[str, str]
+) -> Installation:
+    return install_with_pip(pytorch, "git-without-compiler", f"git+{repository.as_uri()}", no_compiler)
+
+
+@pytest.fixture(scope="session")
+def sdist_without_compiler(pytorch: Installation, sdist: Path, no_compiler: dict[str, str]) -> Installation:
+    return install_with_pip(pytorch, "sdist-without-compiler", str(sdist), no_compiler)
 
 
 @pytest.fixture(scope="session")
@@ -87,6 +121,13 @@ def lowest(pytorch: Installation, wheel: Path) -> Installation:
     return installation
 
 
+def build_wheel(pytorch: Installation, sdist: Path, name: str, environment: Mapping[str, str]) -> Path:
+    """Build for the Python of the installations, which the wheel's name and extension are tied to."""
+    folder = pytorch.folder.with_name(name)
+    uv("build", "--wheel", "--python", pytorch.python, "--out-dir", folder, sdist, environment=environment)
+    return next(folder.glob("keepstep-*.whl"))
+
+
 def create_with_pytorch(pytorch: Installation, name: str) -> Installation:
     installation = Installation.create(pytorch.folder.with_name(name))
     (installation.site_packages / "pytorch.pth").write_text(f"{pytorch.site_packages}\n")
@@ -94,9 +135,11 @@ def create_with_pytorch(pytorch: Installation, name: str) -> Installation:
     return installation
 
 
-def install_with_pip(pytorch: Installation, name: str, source: str) -> Installation:
+def install_with_pip(
+    pytorch: Installation, name: str, source: str, environment: Mapping[str, str]
+) -> Installation:
     installation = create_with_pytorch(pytorch, name)
-    installation.pip_install("-q", "--no-compile", source)
+    installation.pip_install("-q", "--no-compile", source, environment=environment)
     share_bytecode(installation.site_packages)
     assert installation.versions().keys().isdisjoint(pytorch.versions()), "pip has replaced a package"
     return installation

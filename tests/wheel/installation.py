@@ -13,7 +13,7 @@ import socket
 import subprocess
 import sys
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -61,11 +61,11 @@ class Installation:
     def python(self) -> Path:
         return self.folder / "venv/bin/python"
 
-    def pip_install(self, *arguments: str) -> str:
+    def pip_install(self, *arguments: str, environment: Mapping[str, str] = ENVIRONMENT) -> str:
         """Run pip as the user who started pytest, whose settings name the package index."""
         command = [self.python, "-m", "pip", "install", *arguments]
         return subprocess.check_output(
-            command, cwd=self.folder, env=ENVIRONMENT, text=True, timeout=TIMEOUT_S
+            command, cwd=self.folder, env=environment, text=True, timeout=TIMEOUT_S
         )
 
     def versions(self) -> dict[str, Version]:
@@ -118,9 +118,11 @@ class Installation:
     def status(self, run_dir: str) -> Any:
         return json.loads(self.run(f"keepstep status {run_dir} --json"))
 
+    def pid_of(self, run_dir: str, rank: int) -> int:
+        return next(worker["pid"] for worker in self.status(run_dir)["workers"] if worker["rank"] == rank)
+
     def kill_rank(self, run_dir: str, rank: int) -> None:
-        workers = self.status(run_dir)["workers"]
-        os.kill(next(worker["pid"] for worker in workers if worker["rank"] == rank), signal.SIGKILL)
+        os.kill(self.pid_of(run_dir, rank), signal.SIGKILL)
 
     def assert_one_exact_recovery(self, run_dir: str) -> None:
         [incident] = json.loads(self.run(f"keepstep incidents --run {run_dir} --json"))
@@ -134,11 +136,11 @@ def kill_tree(pid: int) -> None:
             process.kill()
 
 
-def uv(*arguments: object, stdin: str = "") -> str:
+def uv(*arguments: object, stdin: str = "", environment: Mapping[str, str] = ENVIRONMENT) -> str:
     """Run uv, which is many times faster than pip and can select the lowest versions."""
     command = [sys.executable, "-m", "uv", "--quiet", *map(str, arguments)]
     done = subprocess.run(
-        command, input=stdin, env=ENVIRONMENT, capture_output=True, text=True, timeout=INSTALL_TIMEOUT_S
+        command, input=stdin, env=environment, capture_output=True, text=True, timeout=INSTALL_TIMEOUT_S
     )
     assert done.returncode == 0, done.stderr
     return done.stdout

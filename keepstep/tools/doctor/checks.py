@@ -30,6 +30,7 @@ def run_checks(
     deadline_s = time.monotonic() + LIMIT_S
     with closing(TorchProbe()) as pytorch:  # imports PyTorch in a subprocess while the other checks run
         yield from host.versions()
+        yield from host.native_libraries()
         yield host.process_watching()
         yield host.stacks()
         yield host.shared_memory(slots, SETTINGS_BY_KEY["record_limit"].default)

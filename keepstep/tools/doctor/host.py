@@ -30,6 +30,7 @@ from keepstep.agent.workers.limits import insufficient_file_limit
 from keepstep.agent.workers.process import EXIT_POLL_S
 from keepstep.core.open_files import needed_open_files
 from keepstep.core.text import size
+from keepstep.native.libraries import LIBRARIES, why_unusable
 from keepstep.wire.memory.shared_memory import RECORD_SLOTS
 
 Outcome = Literal["ok", "warning", "failed"]
@@ -74,6 +75,17 @@ def versions() -> Iterator[Check]:
         "redirect the files of programs that a script starts"
     )
     yield Check("kernel", "ok" if numbers >= FULL_KERNEL else "warning", found, fix)
+
+
+def native_libraries() -> Iterator[Check]:
+    """Check that this machine can load the C code that was compiled at installation."""
+    for library in LIBRARIES:
+        if library.is_turned_off():
+            yield Check(library.name, "ok", f"turned off by {library.variable}={library.off_value}")
+        elif reason := why_unusable(library):
+            yield Check(library.name, "warning", reason, f"{library.loss}. {library.fix}")
+        else:
+            yield Check(library.name, "ok", f"{library.file_name} can be loaded")
 
 
 def process_watching() -> Check:

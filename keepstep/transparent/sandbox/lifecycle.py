@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from keepstep.errors import UsageError
+from keepstep.native.libraries import HOOKS, why_unusable
 from keepstep.patching.patches import Patches
 from keepstep.transparent import notices
 from keepstep.transparent.sandbox import checkpoints, file_clock, kernel, native, paths
@@ -20,7 +21,6 @@ from keepstep.transparent.sandbox.handover import Handover, real_files_being_wri
 from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.transparent.sandbox.inputs.differences import InputDifferences
 from keepstep.transparent.sandbox.inputs.service import process_inputs
-from keepstep.transparent.sandbox.libc import build
 from keepstep.transparent.sandbox.libc.hooks import LibcHooks
 from keepstep.transparent.sandbox.memory_maps import PrivateMaps
 from keepstep.transparent.sandbox.places import Places
@@ -132,21 +132,14 @@ def _load_hooks(view: View) -> LibcHooks | None:
     try:
         return LibcHooks(view)
     except OSError as error:
-        _report(_without_hooks(str(error)))
+        _report(HOOKS.notice(str(error)))
         return None
 
 
 def _check_hooks() -> None:
     """Warn from a rank, because a spare's notices are sent only once it has replaced one."""
-    if os.environ.get("KEEPSTEP_SANDBOX") != "redirect" and (reason := build.why_unavailable()):
-        notices.add(_without_hooks(reason))
-
-
-def _without_hooks(reason: str) -> str:
-    return (
-        f"spares and drills can change the job's files through native code that Keepstep does not know: {reason}. "
-        "Install gcc and the C library's headers, or set KEEPSTEP_SANDBOX=redirect to accept this"
-    )
+    if not HOOKS.is_turned_off() and (reason := why_unusable(HOOKS)):
+        notices.add(HOOKS.notice(reason))
 
 
 def enter() -> None:

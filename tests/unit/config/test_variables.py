@@ -33,6 +33,8 @@ def test_misspelt_variable_is_named_without_its_value(name: str, fix: str) -> No
 def test_value_without_effect_is_named() -> None:
     [warning] = variable_warnings({"KEEPSTEP_DISABLE": "true"})
     assert "only 1 turns Keepstep off" in warning
+    [warning] = variable_warnings({"KEEPSTEP_EXTENSION": "0"})
+    assert "use auto or off" in warning
 
 
 @pytest.mark.slow
@@ -46,7 +48,7 @@ def test_every_variable_in_the_source_is_known() -> None:
                 if isinstance(text, str) and re.fullmatch(r"KEEPSTEP_[A-Z_]+", text):
                     names.add(text)
     assert {"KEEPSTEP_SLOT", "KEEPSTEP_BOOTSTRAP"} < names
-    assert variable_warnings(dict.fromkeys(names, "1")) == []
+    assert variable_warnings(dict.fromkeys(names, "1") | {"KEEPSTEP_EXTENSION": "off"}) == []
 
 
 def test_variables_of_other_programs_are_left_alone() -> None:

@@ -18,7 +18,8 @@ def instructions(name: str) -> list[str]:
 def test_copies_everything_that_the_build_reads() -> None:
     copied = {source for line in instructions("COPY") for source in line.split()[:-1]}
     project, data_files = PYPROJECT["project"], PYPROJECT["tool"]["setuptools"]["data-files"]
-    needed = {"pyproject.toml", "constraints.txt", "keepstep", project["readme"], *project["license-files"]}
+    needed = {"pyproject.toml", "setup.py", "constraints.txt", "keepstep"}
+    needed |= {project["readme"], *project["license-files"]}
     assert copied == needed | {Path(glob).parts[0] for globs in data_files.values() for glob in globs}
     assert all((ROOT / source).exists() for source in copied)
 

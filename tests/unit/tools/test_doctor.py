@@ -21,10 +21,13 @@ from keepstep.agent.workers.limits import open_files_warning
 from keepstep.config.addresses import Endpoint
 from keepstep.core.events import StopRequested
 from keepstep.model_aware import torch_compat
+from keepstep.native.libraries import BUILD_COMMAND, LIBRARIES, NativeLibrary
 from keepstep.tools.doctor import host, pytorch
 from keepstep.tools.doctor.cluster import ControllerChecks, network_checks
 from keepstep.tools.doctor.host import Check
 from keepstep.wire.transport.auth import read_token
+from tests.support.native_code import NEED
+from tests.support.needs import skip_or_fail
 from tests.unit.controller import scripted
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -33,6 +36,23 @@ UNWRITABLE = Path("/proc/keepstep")  # not even root can create it
 
 def by_name(checks: Iterator[Check]) -> dict[str, Check]:
     return {check.name: check for check in checks}
+
+
+def test_native_libraries_are_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    if not all(library.path.exists() for library in LIBRARIES):
+        skip_or_fail(NEED, "needs a C compiler")
+    monkeypatch.delenv("KEEPSTEP_EXTENSION", raising=False)
+    found = [(check.outcome, check.found) for check in host.native_libraries()]
+    assert found == [("ok", f"{library.file_name} can be loaded") for library in LIBRARIES]
+
+
+def test_missing_library_warns_of_its_loss_unless_turned_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(NativeLibrary, "path", Path("/nonexistent"))
+    monkeypatch.setenv("KEEPSTEP_EXTENSION", "off")
+    extension, hooks = host.native_libraries()
+    assert (extension.outcome, extension.found) == ("ok", "turned off by KEEPSTEP_EXTENSION=off")
+    assert hooks.outcome == "warning" and "was not built" in hooks.found
+    assert "can change the job's files" in hooks.fix and BUILD_COMMAND in hooks.fix
 
 
 def test_healthy_machine_has_no_failed_check(tmp_path: Path) -> None:

@@ -17,6 +17,32 @@
 #include <time.h>
 #include <utime.h>
 
+/* conda's compilers may have the headers of glibc 2.17 and Linux 3.10. The node's C library is usually newer. */
+#ifdef __x86_64__
+enum { STATX_NUMBER = 332, RENAMEAT2_NUMBER = 316 };
+#else
+enum { STATX_NUMBER = 291, RENAMEAT2_NUMBER = 276 };
+#endif
+#ifndef RENAME_NOREPLACE
+#define RENAME_NOREPLACE 1
+#endif
+#if __GLIBC__ == 2 && __GLIBC_MINOR__ < 28
+/* These are null if the node's C library lacks them too. */
+extern int libc_statx(int, const char *, int, unsigned, void *) __asm__("statx") __attribute__((weak));
+extern int libc_renameat2(int, const char *, int, const char *, unsigned) __asm__("renameat2") __attribute__((weak));
+
+static int any_statx(int at, const char *path, int flags, unsigned mask, void *out) {
+    return libc_statx ? libc_statx(at, path, flags, mask, out) : syscall(STATX_NUMBER, at, path, flags, mask, out);
+}
+
+static int any_renameat2(int old_at, const char *old, int new_at, const char *new, unsigned flags) {
+    if (libc_renameat2) return libc_renameat2(old_at, old, new_at, new, flags);
+    return flags ? syscall(RENAMEAT2_NUMBER, old_at, old, new_at, new, flags) : renameat(old_at, old, new_at, new);
+}
+#define statx(...) any_statx(__VA_ARGS__)
+#define renameat2(...) any_renameat2(__VA_ARGS__)
+#endif
+
 #define FOLLOWS(flags) (!((flags) & AT_SYMLINK_NOFOLLOW))
 
 /* The seccomp filter also knows which files are hidden, so a program that has it leaves its changes to it. */
@@ -271,9 +297,9 @@ static long hook_syscall(long number, long a, long b, long c, long d, long e, lo
     switch (state->is_active ? number : -1) {
     case SYS_openat:
         return hook_openat(a, (text)b, c, d);
-    case SYS_statx:
+    case STATX_NUMBER:
         return hook_statx(a, (text)b, c, d, (void *)e);
-    case SYS_renameat2:
+    case RENAMEAT2_NUMBER:
         return hook_renameat2(a, (text)b, c, (text)d, e);
     default:
         return syscall(number, a, b, c, d, e, f);

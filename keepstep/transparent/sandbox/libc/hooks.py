@@ -10,11 +10,13 @@ import os
 import threading
 from collections.abc import Iterator
 
+from keepstep.native.libraries import copy_hooks, load_hooks
 from keepstep.transparent.sandbox import kernel
-from keepstep.transparent.sandbox.libc import build
 from keepstep.transparent.sandbox.view import View
 
-_MFD_CLOEXEC = 1
+#: Where the shared state starts in the file that holds the library.
+STATE_OFFSET = 1 << 20
+
 _Path = ctypes.c_char * 4096
 
 
@@ -36,17 +38,14 @@ class LibcHooks:
     """Gives native code and programs the view's changes. Create it before Python's functions are patched.
 
     Raises:
-        OSError: If the library cannot be compiled or loaded.
+        OSError: If the library was not built, or cannot be loaded.
     """
 
     def __init__(self, view: View) -> None:
         places = view.places
-        code = build.library(places.temporary)
-        # A file in memory survives cleanups and needs no executable mount. Programs load it, so it stays open.
-        descriptor = kernel.call("memfd_create", "keepstep-sandbox", _MFD_CLOEXEC)
-        os.write(descriptor, code)
-        os.ftruncate(descriptor, build.STATE_OFFSET + ctypes.sizeof(_State))
-        memory = mmap.mmap(descriptor, ctypes.sizeof(_State), offset=build.STATE_OFFSET)
+        descriptor = copy_hooks()  # programs load this file, so it stays open
+        os.ftruncate(descriptor, STATE_OFFSET + ctypes.sizeof(_State))
+        memory = mmap.mmap(descriptor, ctypes.sizeof(_State), offset=STATE_OFFSET)
         self._state = _State.from_buffer(memory)
         self._state.root = os.fsencode(view.shadow.root)
         self._state.system_temporary = os.fsencode(places.system_temporary)
@@ -55,7 +54,7 @@ class LibcHooks:
         for folder in (*places.own, *places.caches()):
             self._share(folder)
         kernel.keep_originals("statx", "syscall")
-        ctypes.CDLL(f"/proc/{os.readlink('/proc/self')}/fd/{descriptor}")
+        load_hooks(descriptor)
         view.on_shared = self._share
 
     def _share(self, folder: str) -> None:

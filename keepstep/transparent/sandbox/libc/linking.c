@@ -177,7 +177,9 @@ static __attribute__((constructor)) void start(void) {
     library_path = found.dli_fname;
     is_worker = !leave_environment();
     int descriptor = openat(UNFILTERED, library_path, O_RDONLY | O_CLOEXEC);
-    state = mmap(NULL, sizeof *state, PROT_READ, MAP_SHARED, descriptor, STATE_OFFSET);
+    /* The file has no state if a rank only tries whether its node can load the library. */
+    bool has_state = lseek(descriptor, 0, SEEK_END) > STATE_OFFSET;
+    state = has_state ? mmap(NULL, sizeof *state, PROT_READ, MAP_SHARED, descriptor, STATE_OFFSET) : MAP_FAILED;
     close(descriptor);
     if (state != MAP_FAILED && state->is_active) {
         filter_handles_writes = close(FILTER_PROBE) == 0;

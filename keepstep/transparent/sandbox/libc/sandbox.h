@@ -15,6 +15,15 @@
 
 #define PRELOAD "LD_PRELOAD="
 
+/* The Python modules have constants of the same names, which test_libraries.py compares with these. */
+#define MARKERS ".keepstep-deleted-"
+#define ALIAS "/././."
+#define MAX_LINKS 40
+#define RESERVED_BYTES (256 << 20)
+#define UNFILTERED (-0x6B01)
+#define FILTER_PROBE (-0x6B02)
+#define STATE_OFFSET (1 << 20)
+
 /* The memory that the worker shares with its children. `_State` in hooks.py has the same layout. */
 struct state {
     volatile uint64_t is_active;

@@ -93,7 +93,7 @@ class Site:
 
 
 # An ordinary user has the harder case. Tests that need root select it themselves. "redirect" is without the hooks
-# in the C library, as on a machine that has no compiler.
+# in the C library, as after an installation without a compiler.
 AS_ROOT = [pytest.param(mechanism, marks=pytest.mark.extended) for mechanism in ("auto", "redirect")]
 
 

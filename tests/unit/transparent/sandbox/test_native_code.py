@@ -1,6 +1,5 @@
 """Native code that nobody has declared, and programs, share the sandbox's view of the files."""
 
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -237,26 +236,44 @@ def test_open_file_that_has_escaped_is_reported(site):
     """)
 
 
-def test_rank_reports_a_missing_compiler(site):
-    code = """
-        from keepstep.transparent import notices
-        from keepstep.transparent.sandbox.libc import build
-        os.defpath = str(BASE)
-        build._CACHE = BASE
-        sandbox.record_start()
-        (notice,) = notices.take_unsent()
-        assert "no C compiler" in notice
-    """
-    site.run(code)
+# As on a node whose C library is older than that of the machine that has built the hooks.
+UNLOADABLE = """
+from keepstep.native.libraries import NativeLibrary
+from keepstep.transparent import notices
+read = NativeLibrary.read
+NativeLibrary.read = lambda library: read(library).replace(b"GLIBC_2", b"GLIBC_9")
+"""
 
 
-def test_damaged_cache_and_failing_compiler_leave_python_contained(site):
+def test_rank_and_spare_report_unloadable_hooks_in_the_same_words(site):
+    report = "(notice,) = notices.take_unsent()\nprint('NOTICE', notice, file=sys.stderr)"
+    rank, spare = (
+        site.run(f"{UNLOADABLE}{start}\n{report}").partition("NOTICE")[2]
+        for start in ("sandbox.record_start()", "sandbox.enter()")
+    )
+    assert rank == spare
+    assert "spares and drills can change the job's files" in rank and "GLIBC_9" in rank
+
+
+def test_rank_does_not_report_hooks_that_are_turned_off(site):
+    code = f"{UNLOADABLE}sandbox.record_start()\nassert not notices.take_unsent()"
+    site.run(code, KEEPSTEP_SANDBOX="redirect")
+
+
+def test_unloadable_hooks_leave_python_contained(site):
+    output = run_contained(site, f"{UNLOADABLE}sandbox.enter()\nos.remove('log.txt')")
+    assert "but not in the C library" in output
+
+
+def test_trying_the_hooks_neither_starts_them_nor_keeps_them_from_starting(site):
     code = """
-        from keepstep.transparent.sandbox.libc import build
-        os.defpath = str(BASE)
-        build._CACHE = BASE
-        (BASE / build._cache_name()).write_bytes(bytes(100))
+        import ctypes
+        from keepstep.native import libraries
+        descriptors = os.listdir("/proc/self/fd")
+        assert libraries.why_unusable(libraries.HOOKS) is None
+        assert os.listdir("/proc/self/fd") == descriptors
+        assert "keepstep-sandbox" not in Path("/proc/self/maps").read_text()
         sandbox.enter()
-        os.remove("log.txt")
+        assert ctypes.CDLL(None).unlink(b"log.txt") == 0
     """
-    assert "false failed: exit code 1" in run_contained(site, code, CC=shutil.which("false"))
+    run_contained(site, code)
