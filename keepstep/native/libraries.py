@@ -62,7 +62,7 @@ class NativeLibrary:
     def fix(self) -> str:
         """How to get the library back."""
         return (
-            f"Run `{BUILD_COMMAND}` with a C compiler, on a machine with this node's processor and C library, "
+            f"Run `{BUILD_COMMAND}` on a machine that has a C compiler and the nodes' processor and glibc, "
             f"or set {self.variable}={self.off_value} to accept this"
         )
 

@@ -1,8 +1,8 @@
 """Skip tests that lack a system package, or fail them if the package is required.
 
 KEEPSTEP_TEST_NEEDS lists the required Debian packages, `kubernetes` for its control plane, `cpython-tests`,
-`native-code` for a build of Keepstep's C code, and `stored-checkpoints` for the Python and PyTorch that tests/compat was
-recorded with. `.ci/setup` installs them and sets it.
+`native-code` for a build of Keepstep's C code, `old-compiler` for conda's with glibc 2.17, and `stored-checkpoints` for
+the Python and PyTorch that tests/compat was recorded with. `.ci/setup` and `.ci/extended` install them and set it.
 """
 
 from __future__ import annotations

@@ -34,6 +34,7 @@ def test_checkpoints_resume_with_and_without_the_libraries(tmp_path):
         "epochs.py",
         ["--epochs", "3"],
         preload=None,
+        options=("--checkpoint-every", "1steps"),
         environment={"PYTHONPATH": paths, "KEEPSTEP_EXTENSION": "auto"},
         checkpoints=tmp_path / "checkpoints",
     )

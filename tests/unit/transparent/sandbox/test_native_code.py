@@ -1,11 +1,15 @@
 """Native code that nobody has declared, and programs, share the sandbox's view of the files."""
 
 import subprocess
+import textwrap
 from pathlib import Path
 
 import pytest
 
-from tests.unit.transparent.sandbox.conftest import PRELUDE
+from keepstep.native.build import compile_library as compile_own_library
+from keepstep.native.libraries import HOOKS
+from tests.support.needs import needs
+from tests.unit.transparent.sandbox.conftest import PRELUDE, ROOT
 from tests.unit.transparent.sandbox.test_containment import FILES, OPERATIONS
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("site", ["auto-user"], indirect=True)]
@@ -44,6 +48,7 @@ extern "C" void run() {
 """
 # As on a kernel before 5.9. A Python child's operations then test the C library's hooks alone.
 WITHOUT_FILTER = "from keepstep.transparent.sandbox import children\nchildren._MIN_KERNEL = (999, 0)\n"
+OLD_COMPILER = ROOT / "build/old-compiler/bin"
 
 
 def compile_library(target: Path, source: str, *options: str, language: str = "c") -> None:
@@ -99,6 +104,24 @@ def test_programs_enter_and_execute_what_the_warm_up_has_made(site, setup):
     code = f"{setup}sandbox.enter()\nshown = subprocess.check_output(['bash', '-ec', {commands!r}])\n"
     output = run_contained(site, code + "assert shown == b'old\\n2one21', shown")
     assert all(line.startswith("keepstep:") for line in output.splitlines()), output
+
+
+@pytest.mark.extended
+@needs("old-compiler", OLD_COMPILER.exists(), "needs conda's compiler, which .ci/extended installs")
+def test_hooks_from_the_headers_of_glibc_2_17_contain_the_newer_calls(site, monkeypatch):
+    with monkeypatch.context() as patches:
+        patches.setenv("PATH", str(OLD_COMPILER))
+        patches.setenv("CC", "x86_64-conda-linux-gnu-cc")
+        compile_own_library(HOOKS, site.base / "hooks.so")
+    # coreutils calls renameat2 and statx.
+    commands = "mv -n log.txt moved; mv -n moved out/checkpoint-1/model; stat -c %s moved"
+    code = f"""
+        from keepstep.native.libraries import NativeLibrary
+        NativeLibrary.path = BASE / "hooks.so"
+        sandbox.enter()
+        assert subprocess.check_output(["sh", "-c", {commands!r}]) == b"4\\n"
+    """
+    assert "also in the C library" in run_contained(site, WITHOUT_FILTER + textwrap.dedent(code))
 
 
 def test_fork_server_is_contained_without_a_lasting_filter(site):
