@@ -93,6 +93,7 @@ nav:
       - reference/settings.md
       - reference/torchrun.md
       - reference/pytorch.md
+      - reference/native-code.md
       - reference/integrations.md
       - reference/input.md
       - reference/timeouts.md
