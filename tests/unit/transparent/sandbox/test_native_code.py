@@ -1,12 +1,15 @@
 """Native code that nobody has declared, and programs, share the sandbox's view of the files."""
 
-import shutil
 import subprocess
+import textwrap
 from pathlib import Path
 
 import pytest
 
-from tests.unit.transparent.sandbox.conftest import PRELUDE
+from keepstep.native.build import compile_library as compile_own_library
+from keepstep.native.libraries import HOOKS
+from tests.support.needs import needs
+from tests.unit.transparent.sandbox.conftest import PRELUDE, ROOT
 from tests.unit.transparent.sandbox.test_containment import FILES, OPERATIONS
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("site", ["auto-user"], indirect=True)]
@@ -45,6 +48,7 @@ extern "C" void run() {
 """
 # As on a kernel before 5.9. A Python child's operations then test the C library's hooks alone.
 WITHOUT_FILTER = "from keepstep.transparent.sandbox import children\nchildren._MIN_KERNEL = (999, 0)\n"
+OLD_COMPILER = ROOT / "build/old-compiler/bin"
 
 
 def compile_library(target: Path, source: str, *options: str, language: str = "c") -> None:
@@ -100,6 +104,24 @@ def test_programs_enter_and_execute_what_the_warm_up_has_made(site, setup):
     code = f"{setup}sandbox.enter()\nshown = subprocess.check_output(['bash', '-ec', {commands!r}])\n"
     output = run_contained(site, code + "assert shown == b'old\\n2one21', shown")
     assert all(line.startswith("keepstep:") for line in output.splitlines()), output
+
+
+@pytest.mark.extended
+@needs("old-compiler", OLD_COMPILER.exists(), "needs conda's compiler, which .ci/extended installs")
+def test_hooks_from_the_headers_of_glibc_2_17_contain_the_newer_calls(site, monkeypatch):
+    with monkeypatch.context() as patches:
+        patches.setenv("PATH", str(OLD_COMPILER))
+        patches.setenv("CC", "x86_64-conda-linux-gnu-cc")
+        compile_own_library(HOOKS, site.base / "hooks.so")
+    # coreutils calls renameat2 and statx.
+    commands = "mv -n log.txt moved; mv -n moved out/checkpoint-1/model; stat -c %s moved"
+    code = f"""
+        from keepstep.native.libraries import NativeLibrary
+        NativeLibrary.path = BASE / "hooks.so"
+        sandbox.enter()
+        assert subprocess.check_output(["sh", "-c", {commands!r}]) == b"4\\n"
+    """
+    assert "also in the C library" in run_contained(site, WITHOUT_FILTER + textwrap.dedent(code))
 
 
 def test_fork_server_is_contained_without_a_lasting_filter(site):
@@ -237,26 +259,44 @@ def test_open_file_that_has_escaped_is_reported(site):
     """)
 
 
-def test_rank_reports_a_missing_compiler(site):
-    code = """
-        from keepstep.transparent import notices
-        from keepstep.transparent.sandbox.libc import build
-        os.defpath = str(BASE)
-        build._CACHE = BASE
-        sandbox.record_start()
-        (notice,) = notices.take_unsent()
-        assert "no C compiler" in notice
-    """
-    site.run(code)
+# As on a node whose C library is older than that of the machine that has built the hooks.
+UNLOADABLE = """
+from keepstep.native.libraries import NativeLibrary
+from keepstep.transparent import notices
+read = NativeLibrary.read
+NativeLibrary.read = lambda library: read(library).replace(b"GLIBC_2", b"GLIBC_9")
+"""
 
 
-def test_damaged_cache_and_failing_compiler_leave_python_contained(site):
+def test_rank_and_spare_report_unloadable_hooks_in_the_same_words(site):
+    report = "(notice,) = notices.take_unsent()\nprint('NOTICE', notice, file=sys.stderr)"
+    rank, spare = (
+        site.run(f"{UNLOADABLE}{start}\n{report}").partition("NOTICE")[2]
+        for start in ("sandbox.record_start()", "sandbox.enter()")
+    )
+    assert rank == spare
+    assert "spares and drills can change the job's files" in rank and "GLIBC_9" in rank
+
+
+def test_rank_does_not_report_hooks_that_are_turned_off(site):
+    code = f"{UNLOADABLE}sandbox.record_start()\nassert not notices.take_unsent()"
+    site.run(code, KEEPSTEP_SANDBOX="redirect")
+
+
+def test_unloadable_hooks_leave_python_contained(site):
+    output = run_contained(site, f"{UNLOADABLE}sandbox.enter()\nos.remove('log.txt')")
+    assert "but not in the C library" in output
+
+
+def test_trying_the_hooks_neither_starts_them_nor_keeps_them_from_starting(site):
     code = """
-        from keepstep.transparent.sandbox.libc import build
-        os.defpath = str(BASE)
-        build._CACHE = BASE
-        (BASE / build._cache_name()).write_bytes(bytes(100))
+        import ctypes
+        from keepstep.native import libraries
+        descriptors = os.listdir("/proc/self/fd")
+        assert libraries.why_unusable(libraries.HOOKS) is None
+        assert os.listdir("/proc/self/fd") == descriptors
+        assert "keepstep-sandbox" not in Path("/proc/self/maps").read_text()
         sandbox.enter()
-        os.remove("log.txt")
+        assert ctypes.CDLL(None).unlink(b"log.txt") == 0
     """
-    assert "false failed: exit code 1" in run_contained(site, code, CC=shutil.which("false"))
+    run_contained(site, code)
