@@ -8,12 +8,13 @@ import os
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from keepstep import clock
-from keepstep.worker.process import mode
+from keepstep.worker.process import mode, native
 from keepstep.worker.process.heap import freeze_inherited
 from tests.prefork.session import preforked, use_sitecustomize
 from tests.support.distribution import scheduler
@@ -83,6 +84,23 @@ def file_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Fil
     monkeypatch.setenv("KEEPSTEP_TEST_PRELOAD", "0")
     with serving(tmp_path / "storage") as server:
         yield server
+
+
+@pytest.fixture
+def extension() -> Any:
+    """Return the C extension."""
+    if native.fast_checks is None:
+        pytest.skip("needs the C extension")
+    return native.fast_checks
+
+
+@pytest.fixture(params=["extension", "python"])
+def either_implementation(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run a test with the C extension, and with the Python versions of its functions."""
+    if request.param == "extension":
+        request.getfixturevalue("extension")
+    else:
+        monkeypatch.setattr(native, "fast_checks", None)
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -11,6 +11,7 @@ from keepstep.transparent.tensors.serving import retention
 from keepstep.transparent.tensors.storages import slots
 from tests.cuda.lane import Lane
 from tests.cuda.stub import control
+from tests.support import quiet_ranks
 from tests.support import tensor_scripts as scripts
 from tests.support.mirrored_tensors import mirrored_job
 from tests.support.tensor_ranks import LARGE, Job, Script, assert_recovers, stop_ranks
@@ -88,6 +89,15 @@ def count_waits() -> None:
 
 def test_capture_batches_its_copies(stub: Lane) -> None:
     stub.spawn(count_waits)
+
+
+def train_quietly() -> None:
+    for seed in range(2):
+        quiet_ranks.check_random_changes(quiet_ranks.Layers, seed, "cuda", rounds=4)
+
+
+def test_incremental_capture_equals_a_fresh_one(lane: Lane) -> None:
+    lane.spawn(train_quietly)
 
 
 def guard_and_sample() -> None:

@@ -66,3 +66,20 @@ def work_done(work: Callable[[], object]) -> int:
     finally:
         counter.stop()
     return counter.lines
+
+
+class CallCounter:
+    """Counts the calls that Python code makes on this thread within `with` blocks, of Python and C functions."""
+
+    def __init__(self) -> None:
+        self.calls = 0
+
+    def __enter__(self) -> None:
+        self._previous = sys.getprofile()
+        sys.setprofile(self._count)
+
+    def __exit__(self, *_: object) -> None:
+        sys.setprofile(self._previous)
+
+    def _count(self, frame: FrameType, event: str, argument: object) -> None:
+        self.calls += event in ("call", "c_call")

@@ -210,7 +210,8 @@ class StorageLayout:
         )
 
     def _read_geometries(self) -> list[Any]:
-        return [*map(_DTYPE_AND_SHAPE, self._locals), *map(Tensor.stride, self._locals)]
+        placements = [tensor.placements for tensor, _, _ in self._distributed]
+        return [*map(_DTYPE_AND_SHAPE, self._locals), *map(Tensor.stride, self._locals), *placements]
 
     def resized(self) -> bool:
         """Return whether the script has resized a storage. Its region must then not be read."""

@@ -142,6 +142,7 @@ def captured_nodes(heap, root):
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 16))]
 )
+@pytest.mark.usefixtures("either_implementation")
 def test_incremental_capture_equals_a_first_one(seed):
     objects = RandomHeap(seed)
     heap = Heap(InlineStorages(), isolated=True)

@@ -1,86 +1,77 @@
-"""A change after many quiet steps reaches the heap and the survey, although those skip unchanged tensors."""
+"""A quiet step does no work for each tensor or object, and a change after many such steps is still captured."""
 
-import copy
+import gc
 import logging
 import random
-from collections import OrderedDict
 
 import numpy as np
 import pytest
 import torch
-from torch import nn
 
 from keepstep.transparent.integrations.log_files import LogFiles
-from keepstep.transparent.snapshot import Heap, compare
 from keepstep.transparent.tensors.serving.update_generators import GlobalGenerators
 from keepstep.transparent.tensors.storages import readings
-from keepstep.transparent.tensors.storages.layout import OptimizerValues, StorageLayout
-from tests.support.tensor_ranks import Rank, Script, Store
+from keepstep.worker.process import native
+from tests.support.quiet_ranks import CHANGES, Layers, QuietRank, ShardedLayers, check_random_changes
+
+SCRIPTS = [Layers, ShardedLayers]
+SMALL_LAYERS = 16
+LARGE_LAYERS = 256
+MAX_CALLS = 2500  # for the small model
+# A layer has 6 tensors and about 25 objects. The heap checks these in batches, which take a few calls each.
+# One more call for each parameter would exceed the first limit.
+MAX_CALLS_PER_LAYER = 3
+MAX_CALLS_PER_LAYER_IN_PYTHON = 9
 
 
-class Deep(Script):
-    def build(self):
-        self.model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(8)))
-        self.model[2].register_buffer("count", torch.zeros(2))
-        self.order = OrderedDict(a=1, b=2)
-        return super().build()
+@pytest.fixture(autouse=True)
+def _one_thread():
+    """On a busy machine, the threads of an operator would mostly wait for each other."""
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(threads)
 
 
-def image_of(rank, heap):
-    with rank.running():
-        rank.tensors.capture.before_capture(rank.script.optimizers[0])
-        assert not heap.capture([], [rank.script.model, rank.script.order, rank.script.optimizers]).problems
-        rank.tensors.capture.after_capture()
-    return heap.image()
+@pytest.mark.slow
+@pytest.mark.usefixtures("either_implementation")
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_calls_of_a_quiet_commit_point_hardly_grow_with_the_model(script):
+    small, large = (QuietRank(script, layers).count_calls() for layers in (SMALL_LAYERS, LARGE_LAYERS))
+    assert small <= MAX_CALLS
+    limit = MAX_CALLS_PER_LAYER_IN_PYTHON if native.fast_checks is None else MAX_CALLS_PER_LAYER
+    assert (large - small) / (LARGE_LAYERS - SMALL_LAYERS) <= limit
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("extension")
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_quiet_commit_point_leaves_few_objects_for_the_collector(script):
+    """The survivors of young collections bring on the full ones, which take a large part of a second."""
+    quiet = QuietRank(script, LARGE_LAYERS)
+    gc.collect()
+    quiet.capture(quiet.heap)
+    quiet.rank.update()
+    assert len(gc.get_objects(0)) + len(gc.get_objects(1)) < LARGE_LAYERS / 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_each_change_after_quiet_steps_is_captured(script):
+    for source in CHANGES[script]:
+        quiet = QuietRank(script, 8)
+        quiet.change(source, 6)
+        quiet.assert_capture_is_fresh()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("either_implementation")
+@pytest.mark.parametrize("script", SCRIPTS)
 @pytest.mark.parametrize(
-    "change",
-    [
-        "p.data = p.data.clone()",
-        "p.data = p.data.t()",
-        "p.data = model[5].weight.data",
-        "p.untyped_storage().resize_(256)",
-        "p.requires_grad_(False)",
-        "p.note = 1",
-        "model[2].count.data.add_(1)",
-        "model[2].count = p.data[0]",
-        "model[3].weight = nn.Parameter(p.data)",
-        "del optimizer.param_groups[0]['params'][6], optimizer.state[p]",
-        "state['exp_avg'] = state['exp_avg'].clone()",
-        "state['exp_avg'].data = state['exp_avg'].clone()",
-        "state['other'] = state.pop('exp_avg')",
-        "state['number'] = 1.0",
-        "optimizer.state[p] = dict(state, step=torch.ones(()))",
-        "optimizer.load_state_dict(copy.deepcopy(optimizer.state_dict()))",
-        "order.move_to_end('a')",
-        "model[1]._forward_hooks[0] = abs",
-    ],
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(2, 20))]
 )
-def test_change_after_quiet_steps_is_captured(change):
-    rank = Rank(lambda: Deep(0, 4, "cpu"), 0, Store())
-    heap = Heap(rank.tensors.storages, isolated=True)
-    model, (optimizer,) = rank.script.model, rank.script.optimizers
-    for _ in range(45):
-        rank.segment()
-        image_of(rank, heap)
-        rank.update()
-    capturer = rank.tensors.capture._capturer
-    assert capturer.layout._state_copies
-    rank.segment()
-    p = model[3].weight
-    names = {"p": p, "model": model, "optimizer": optimizer, "state": optimizer.state[p]}
-    exec(change, {"torch": torch, "nn": nn, "copy": copy, "order": rank.script.order} | names)
-    incremental = image_of(rank, heap)
-    values, expected = capturer.current.values, OptimizerValues({0: optimizer})
-    assert list(map(id, values.tensors)) == list(map(id, expected.tensors))
-    states = [tree[0, 0]["state"].values() for tree in (values.trees, expected.trees)]
-    assert list(map(list, states[0])) == list(map(list, states[1]))
-    fresh_layout = StorageLayout(expected)
-    assert list(map(capturer.layout.describe, values.tensors)) == list(
-        map(fresh_layout.describe, values.tensors)
-    )
-    assert not compare(image_of(rank, Heap(rank.tensors.storages, isolated=True)), incremental)
+def test_incremental_capture_equals_a_fresh_one_after_random_changes(script, seed):
+    check_random_changes(script, seed)
 
 
 @pytest.mark.parametrize(
@@ -102,6 +93,7 @@ def test_use_of_a_quiet_generator_is_noticed(use, name):
         assert list(generators.used_since(before)) == [name]
 
 
+@pytest.mark.usefixtures("either_implementation")
 def test_repeated_sample_follows_a_storage_that_moves():
     tensor = torch.zeros(2, dtype=torch.uint8)
     selection = readings.Selection([tensor.untyped_storage()], sampled=True, is_reused=True)
@@ -110,6 +102,7 @@ def test_repeated_sample_follows_a_storage_that_moves():
     assert readings.Reading(selection).values == [b"\7\7"]
 
 
+@pytest.mark.usefixtures("either_implementation")
 def test_handler_of_a_quiet_logger_is_found(tmp_path, monkeypatch):
     files, logger = object.__new__(LogFiles), logging.getLogger("quiet")
     before = files._attached()

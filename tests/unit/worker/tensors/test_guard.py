@@ -184,11 +184,10 @@ def test_freed_objects_are_not_read(change, first_freed_level, in_python):
     assert not fast.holds(tensors)
 
 
-@pytest.mark.skipif(native.fast_checks is None, reason="the extension is not built")
-def test_extension_reads_nothing_after_a_difference():
+def test_extension_reads_nothing_after_a_difference(extension):
     word, unmapped = array("Q", [1]), 8
     spans = array("Q", [word.buffer_info()[0], 8, unmapped, 8]).tobytes()
-    assert not native.fast_checks.has_memory(spans, bytes(16))
+    assert not extension.has_memory(spans, bytes(16))
 
 
 @pytest.mark.slow

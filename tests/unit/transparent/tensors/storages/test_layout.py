@@ -63,13 +63,16 @@ def check_samples(devices):
         samples = [data[:: len(data) // 24 | 1] if len(data) > 64 else data for data in contents]
         for blocks in (tensors, [tensor.untyped_storage() for tensor in tensors]):
             assert readings.sample(blocks).values == samples
+            assert readings.sample(blocks).joined == b"".join(samples)
             assert list(map(bytes, readings.read(blocks).values)) == contents
 
 
+@pytest.mark.usefixtures("either_implementation")
 def test_samples_are_evenly_spaced_bytes():
     check_samples(["cpu"])
 
 
+@pytest.mark.usefixtures("either_implementation")
 def test_selection_follows_memory_that_moves_or_is_freed():
     moved, freed = torch.zeros(2, dtype=torch.uint8), torch.zeros(2, dtype=torch.uint8)
     selection = readings.Selection([moved, freed], sampled=True)
@@ -79,6 +82,7 @@ def test_selection_follows_memory_that_moves_or_is_freed():
     assert readings.Reading(selection).values == [b"\7\7", b""]
 
 
+@pytest.mark.usefixtures("either_implementation")
 def test_dispatch_mode_does_not_see_the_gather():
     class Rejecting(TorchDispatchMode):
         def __torch_dispatch__(self, func, types, args=(), kwargs=None):
