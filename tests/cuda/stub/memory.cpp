@@ -1,7 +1,8 @@
 // Device memory, its virtual memory management, pinned memory and copies.
 //
 // A device pointer refers to inaccessible pages, so host code that dereferences it crashes as it would with a GPU.
-// The data is in a separate shared mapping, which the kernel does not count in RssAnon.
+// The data is in a separate shared mapping, which the kernel does not count in RssAnon. That is always at the same
+// distance, because a GPU has one address space, in which a kernel's strides may lead from one allocation to another.
 #include <cuda.h>
 #include <sys/mman.h>
 
@@ -70,6 +71,14 @@ cudaError_t untrack(cudaMemoryType type, void* pointer) {
 
 void* map(size_t bytes, int protection, int sharing) {
   return mmap(nullptr, bytes, protection, sharing | MAP_ANONYMOUS, -1, 0);
+}
+
+// Returns the device pointer for new data. Linux places mappings from the top, so this range is far from all others.
+void* map_device_pointer(void* data, size_t bytes) {
+  if (data == MAP_FAILED) return MAP_FAILED;
+  constexpr size_t kDistanceBytes = size_t(1) << 44;
+  int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED_NOREPLACE;
+  return mmap(static_cast<char*>(data) - kDistanceBytes, bytes, PROT_NONE, flags, -1, 0);
 }
 
 cudaError_t release(cudaMemoryType type, void* pointer, const char* call) {
@@ -145,8 +154,9 @@ cudaError_t cudaMalloc(void** pointer, size_t bytes) {
   TRY(use_context());
   TRY(check_unsafe_call(__func__));
   if (int64_t(bytes) > free_bytes()) return fail(cudaErrorMemoryAllocation);
-  *pointer = map(bytes, PROT_NONE, MAP_PRIVATE);
-  return track(cudaMemoryTypeDevice, *pointer, map(bytes, PROT_READ | PROT_WRITE, MAP_SHARED), bytes);
+  void* data = map(bytes, PROT_READ | PROT_WRITE, MAP_SHARED);
+  *pointer = map_device_pointer(data, bytes);
+  return track(cudaMemoryTypeDevice, *pointer, data, bytes);
 }
 
 cudaError_t cudaHostAlloc(void** pointer, size_t bytes, unsigned) {
@@ -214,12 +224,13 @@ CUresult cuMemAddressReserve(CUdeviceptr* result, size_t bytes, size_t alignment
   TRY(use_driver_context());
   alignment = std::max(alignment, kGranularityBytes);
   auto* padded = static_cast<char*>(map(bytes + alignment, PROT_NONE, MAP_PRIVATE));
-  auto* data = static_cast<char*>(map(bytes, PROT_NONE, MAP_PRIVATE));
-  if (padded == MAP_FAILED || data == MAP_FAILED) return CUDA_ERROR_OUT_OF_MEMORY;
+  if (padded == MAP_FAILED) return CUDA_ERROR_OUT_OF_MEMORY;
   size_t padding = -reinterpret_cast<uintptr_t>(padded) % alignment;
-  char* address = padded + padding;
+  char* data = padded + padding;
   if (padding) munmap(padded, padding);
-  munmap(address + bytes, alignment - padding);
+  munmap(data + bytes, alignment - padding);
+  auto* address = static_cast<char*>(map_device_pointer(data, bytes));
+  if (address == MAP_FAILED) return CUDA_ERROR_OUT_OF_MEMORY;
   std::lock_guard lock(mutex);
   allocations[address] = {cudaMemoryTypeDevice, address, data, bytes, current_device(), true};
   *result = reinterpret_cast<CUdeviceptr>(address);
