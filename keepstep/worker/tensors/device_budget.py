@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import math
 import threading
 import time
 import weakref
@@ -28,7 +27,6 @@ _PIECES = 4  # temporaries that may exist at once
 _MIN_PIECE_BYTES = 1 << 20
 # The allocator caches whatever is free. A script that reserves more than this factor of its peak can do with less.
 _FRAGMENTATION = 1.1
-_READING_LASTS_S = 1.0
 _UPDATES_BEFORE_PEAK = 1  # the optimizer's state only exists in the second step
 
 _training_budgets: list[DeviceBudget] = []  # of the GPUs on which a step has ended
@@ -46,7 +44,7 @@ class DeviceBudget:
         self._freed: list[int] = []  # the sizes of buffers that are still counted
         self._steps = 0
         self._allocated_bytes = self._reserved_bytes = 0  # the peaks, which a script may reset
-        self._read_s = -math.inf
+        self._read_in_second: int | None = None
 
     @property
     def size_bytes(self) -> int:
@@ -69,10 +67,11 @@ class DeviceBudget:
         if not self._steps:
             _training_budgets.append(self)
         self._steps += 1
-        now_s = time.monotonic()
-        if self._steps <= _UPDATES_BEFORE_PEAK or now_s - self._read_s < _READING_LASTS_S:
+        # All ranks wait for one that reads. They share the wall clock, so they mostly read in the same step.
+        second = int(time.time())
+        if self._steps <= _UPDATES_BEFORE_PEAK or second == self._read_in_second:
             return
-        self._read_s = now_s
+        self._read_in_second = second
         reserved_bytes = self.note_peaks()
         free_bytes, total_bytes = torch.cuda.mem_get_info(self._device)
         limit_bytes = total_bytes * torch.cuda.get_per_process_memory_fraction(self._device)
