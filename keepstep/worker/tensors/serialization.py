@@ -12,7 +12,7 @@ import struct
 import sys
 from array import array
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -166,6 +166,7 @@ _MAX_DEPTH = 200
 _JSON_INT = 1 << 63  # larger ints are written in hex: decimal conversion is slow and length-limited
 
 _SORTABLE = {int, str, bytes}
+_STRING = {str}
 
 _to_json = json.JSONEncoder(check_circular=False, allow_nan=False, separators=(",", ":")).encode
 
@@ -352,13 +353,17 @@ def _encode_set(writer: _Writer, value: set[Any] | frozenset[Any]) -> Any:
     return writer.sequence("e" if type(value) is set else "fe", items)
 
 
+def _are_ascii(values: Collection[Any]) -> bool:
+    return _STRING.issuperset(map(type, values)) and all(map(str.isascii, values))
+
+
 def _encode_dict(writer: _Writer, value: dict[Any, Any]) -> Any:
-    for key in value:
-        if type(key) is not str or not key.isascii():
-            return writer.pairs(["d"], value)
+    if not _are_ascii(value):
+        return writer.pairs(["d"], value)
     writer.descend()
     write = writer.write
-    out = {key: write(item) for key, item in value.items()}
+    # A mirror writes a string for each parameter at every step.
+    out = dict(value) if _are_ascii(value.values()) else {key: write(item) for key, item in value.items()}
     writer.depth -= 1
     return out
 
