@@ -1,42 +1,87 @@
 """Send each group's gradients as soon as backward has produced them.
 
 The script may change them before the update. At the commit barrier, what was sent is multiplied by the factor
-that clipping or unscaling appears to have applied, and compared with the final gradients by checksum. A group
-that differs is sent again.
+that clipping or unscaling appears to have applied, and compared with the final gradients. A group that differs is
+sent again.
 """
 
 from __future__ import annotations
 
-import ctypes
 import functools
+import operator
 import threading
-from collections import Counter, OrderedDict
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Mapping
+from itertools import repeat
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from keepstep.worker.mirror.fingerprints import Checksums
+from keepstep.worker.mirror.gradient_comparison import SentGroup, verified_factors
+from keepstep.worker.mirror.gradient_entries import GradientEntries
 from keepstep.worker.mirror.layout import MirrorLayout
-from keepstep.worker.mirror.scaling import find_factor, scaled
-from keepstep.worker.mirror.shard.shard import Shard, plain
-from keepstep.worker.mirror.transport.entries import TensorPart, placed
+from keepstep.worker.mirror.shard.shard import Shard, dense_gradients
+from keepstep.worker.mirror.transport.entries import EntryFormat, EntryTensors
 from keepstep.worker.mirror.transport.staging import gains_from_early_copy
 from keepstep.worker.mirror.transport.uplink import Uplink
-from keepstep.worker.tensors.device_budget import budget_of
 
-_memcmp = ctypes.PYFUNCTYPE(ctypes.c_int, *[ctypes.c_size_t] * 3)(("memcmp", ctypes.pythonapi))
+_HOOK_TABLE = operator.attrgetter("_post_accumulate_grad_hooks")
+_REQUIRES_GRAD = operator.attrgetter("requires_grad")
+_IS_CPU = operator.attrgetter("is_cpu")
 
 MAX_MISSES = 3  # consecutive steps in which a group was sent in vain, before it waits for the barrier
 
 
-@dataclass(frozen=True, slots=True)
-class _Sent:
+class _Sent(NamedTuple):
     key: str
-    parts: list[TensorPart]  # copies, on the gradients' device
+    format: EntryFormat
+    payload: Tensor  # a copy, on the gradients' device if that had room
+
+
+class FinishedGradients(NamedTuple):
+    """The gradients of an update, by group.
+
+    Attributes:
+        logged: The key and factor of those that backward has sent correctly.
+        missing: The entries of the others.
+    """
+
+    logged: dict[int, tuple[str, float]]
+    missing: dict[int, EntryTensors]
+
+
+class _Hooks:
+    """The hooks for the parameters that a shard has now. They go onto all of them, and off again, in bulk."""
+
+    def __init__(self, parameters: Mapping[str, Tensor], callback: Callable[[str, Tensor], None]) -> None:
+        self._candidates = list(parameters.values())
+        self._conditions = self._current_conditions()
+        self.parameters = {
+            name: parameter
+            for name, parameter in parameters.items()
+            if parameter.requires_grad and not _is_offloaded(parameter)
+        }
+        self._functions = [functools.partial(callback, name) for name in self.parameters]
+        self._key = f"keepstep mirror {id(self)}"  # a number from PyTorch's counter would shift the script's
+
+    def fit(self, parameters: list[Tensor]) -> bool:
+        is_same = all(map(operator.is_, parameters, self._candidates))
+        return is_same and self._current_conditions() == self._conditions
+
+    def add(self) -> None:
+        tables = list(map(_HOOK_TABLE, self.parameters.values()))
+        if None in tables:
+            tables = list(map(_hooks_of, self.parameters.values()))
+        deque(map(operator.setitem, tables, repeat(self._key), self._functions), maxlen=0)
+
+    def remove(self) -> None:
+        tables = filter(None, map(_HOOK_TABLE, self.parameters.values()))
+        deque(map(operator.methodcaller("pop", self._key, None), tables), maxlen=0)
+
+    def _current_conditions(self) -> list[bool]:
+        return [*map(_REQUIRES_GRAD, self._candidates), *map(_IS_CPU, self._candidates)]
 
 
 class GradientLog:
@@ -52,11 +97,15 @@ class GradientLog:
         self._layout = layout
         self._uplink = uplink
         self._guarded = guarded
-        self._hooks: dict[str, tuple[Tensor, Callable[[Tensor], None]]] = {}
-        self._key = f"keepstep mirror {id(self)}"  # a number from PyTorch's counter would shift the script's
-        self._calls: Counter[str] = Counter()  # backward passes that reached each parameter in this step
+        self._entries = GradientEntries(layout)
+        self._trained = sorted(layout.trained)
+        self._groups_of = {name: sorted(layout.groups_of([name])) for name in self._trained}
+        self._hooks = _Hooks({}, self._accumulated)
+        self._is_hooked = False  # whether `_hooks` were made for the trained parameters
+        self._calls: dict[str, int] = {}  # backward passes that reached each parameter in this step
         self._last_calls: dict[str, int] = {}  # the same in the last step that updated it
-        self._ready: dict[str, Tensor] = {}
+        self._awaited: list[list[str]] = [[] for _ in layout.groups]  # each group's names in `_last_calls`
+        self._remaining: list[int] = []  # how many of those have yet to get their last call in this step
         self._sent: dict[int, _Sent] = {}
         self._misses: Counter[int] = Counter()
         self._open = False
@@ -65,30 +114,30 @@ class GradientLog:
     def watch(self, shard: Shard) -> None:
         """Send during the backward passes of the step that begins now."""
         self._calls.clear()
-        self._ready, self._sent, self._open = {}, {}, True
-        for name in self._layout.trained:
-            parameter = shard.tensors[name]
-            if self._hooks.get(name, (None,))[0] is not parameter:
-                if not parameter.requires_grad or _is_offloaded(parameter):
-                    continue
-                if name in self._hooks:
-                    _hooks_of(self._hooks[name][0]).pop(self._key, None)
-                self._hooks[name] = parameter, functools.partial(self._accumulated, name)
-            _hooks_of(parameter)[self._key] = self._hooks[name][1]
+        self._remaining = list(map(len, self._awaited))
+        self._sent = {}
+        self._open = True
+        parameters = list(map(shard.tensors.__getitem__, self._trained))
+        if not (self._is_hooked and self._hooks.fit(parameters)):
+            self._hooks.remove()
+            self._hooks = _Hooks(dict(zip(self._trained, parameters, strict=True)), self._accumulated)
+            self._is_hooked = True
+        self._hooks.add()
 
     def remove_hooks(self) -> None:
         """Take the hooks off the parameters until the next `watch`. Do not call this during backward."""
-        for parameter, _ in self._hooks.values():
-            _hooks_of(parameter).pop(self._key, None)
+        self._hooks.remove()
 
     def pause(self) -> None:
         """Stop sending. Unlike `close`, this is safe while backward iterates over a parameter's hooks."""
-        self._ready, self._sent, self._open = {}, {}, False
+        self._sent = {}
+        self._open = False
 
     def close(self) -> None:
         self.pause()
         self.remove_hooks()
-        self._hooks = {}
+        self._hooks = _Hooks({}, self._accumulated)
+        self._is_hooked = False
 
     def sent_keys(self) -> list[str]:
         """Return the keys of what was sent in this step."""
@@ -98,55 +147,61 @@ class GradientLog:
         """Forget what was sent in this step, because it went to another mirror."""
         self._sent = {}
 
-    def finish(
-        self, gradients: Mapping[str, Tensor]
-    ) -> tuple[dict[int, tuple[str, float]], dict[int, list[TensorPart]]]:
-        """Return the key and factor of each group that was sent correctly, and the parts of the other groups."""
-        final = {g: self._layout.gradient_parts(g, gradients) for g in self._layout.groups_of(gradients)}
-        sent, self._sent, self._ready, self._open = self._sent, {}, {}, False
-        for name in gradients.keys() & self._calls.keys():
-            self._last_calls[name] = self._calls[name]
-        self._calls.clear()
-        comparable = {
-            group: (one.parts, final[group])
-            for group, one in sent.items()
-            if group in final and list(map(_place, one.parts)) == list(map(_place, final[group]))
-        }
-        factors = _verified_factors(comparable)
+    def finish(self, gradients: Mapping[str, Tensor]) -> FinishedGradients:
+        """Stop sending, and compare what was sent with the gradients that the update will get."""
+        final = {group: plan.entry(gradients) for group, plan in self._entries.plans(gradients).items()}
+        sent = self._sent
+        self.pause()
+        self._note_calls(gradients)
+        factors = verified_factors(
+            {
+                group: SentGroup(sent[group].payload, entry)
+                for group, entry in final.items()
+                if group in sent and _is_comparable(sent[group], entry.format)
+            }
+        )
         for group in sent if gradients else ():  # a skipped update says nothing about later ones
             self._misses[group] = 0 if group in factors else self._misses[group] + 1
-        return (
+        return FinishedGradients(
             {group: (sent[group].key, factor) for group, factor in factors.items()},
-            {group: parts for group, parts in final.items() if group not in factors},
+            {group: entry for group, entry in final.items() if group not in factors},
         )
+
+    def _note_calls(self, gradients: Mapping[str, Tensor]) -> None:
+        """Expect as many backward passes for the updated parameters as this step has had."""
+        known = len(self._last_calls)
+        names = list(filter(gradients.__contains__, self._calls))
+        self._last_calls.update(zip(names, map(self._calls.__getitem__, names), strict=True))
+        self._calls.clear()
+        if len(self._last_calls) != known:
+            self._awaited = [
+                [piece.name for piece in pieces if piece.name in self._last_calls]
+                for pieces in self._layout.groups
+            ]
 
     def _accumulated(self, name: str, parameter: Tensor) -> None:
         # A copy would enter the graph. Replays run no hooks, so `finish` finds their gradients unsent or changed.
         if parameter.is_cuda and torch.cuda.is_current_stream_capturing():
             return
         with self._lock:  # backward has a thread per device
-            self._calls[name] += 1
-            if self._open and self._calls[name] == self._last_calls.get(name):
-                self._guarded(functools.partial(self._send, name, parameter))
+            calls = self._calls[name] = self._calls.get(name, 0) + 1
+            if not self._open or calls != self._last_calls.get(name):
+                return
+            for group in self._groups_of[name]:
+                self._remaining[group] -= 1
+                if not self._remaining[group] and self._misses[group] < MAX_MISSES:
+                    self._guarded(functools.partial(self._send, group))
 
-    def _send(self, name: str, parameter: Tensor) -> None:
-        gradient = parameter.grad
-        if gradient is None or gradient.layout is not torch.strided or not self._uplink.is_open:
+    def _send(self, group: int) -> None:
+        if not (self._open and self._uplink.is_open):
             return
-        self._ready[name] = parameter
-        for group in self._layout.groups_of([name]):
-            names = [piece.name for piece in self._layout.groups[group] if piece.name in self._last_calls]
-            if self._misses[group] >= MAX_MISSES or not all(map(self._ready.__contains__, names)):
-                continue
-            present = {one: found for one in names if (found := self._ready[one].grad) is not None}
-            parts = self._layout.gradient_parts(group, {one: plain(g, one) for one, g in present.items()})
-            if not gains_from_early_copy(parts, avoids_host_copies=self._uplink.avoids_host_copies):
-                continue
-            key, payload = self._uplink.put_copy(parts)
-            copies = zip(parts, placed(parts, payload), strict=True)
-            self._sent[group] = _Sent(
-                key, [TensorPart(part.address, part.start, copy) for part, copy in copies]
-            )
+        gradients = dense_gradients(self._hooks.parameters, self._awaited[group])
+        if len(gradients) < len(self._awaited[group]):
+            return
+        entry = self._entries.plan(group, gradients).entry(gradients)
+        if gains_from_early_copy(entry.format, avoids_host_copies=self._uplink.avoids_host_copies):
+            key, payload = self._uplink.put_copy(entry)
+            self._sent[group] = _Sent(key, entry.format, payload)
 
 
 def create_hook_tables(shard: Shard) -> None:
@@ -167,58 +222,5 @@ def _is_offloaded(parameter: Tensor) -> bool:
     return isinstance(parameter, DTensor) and parameter.device.type != parameter.device_mesh.device_type
 
 
-def _place(part: TensorPart) -> tuple[object, ...]:
-    return part.address, part.start, part.values.shape, part.values.dtype, part.values.device
-
-
-def _runs(early: list[Tensor], final: list[Tensor]) -> list[tuple[list[Tensor], list[Tensor]]]:
-    """Divide a group's parts into runs that are each compared as one tensor. On a GPU, that is a temporary."""
-    pairs = zip(early, final, strict=True)
-    if not (early and early[0].is_cuda):
-        return [([sent], [current]) for sent, current in pairs]
-    piece_bytes = budget_of(early[0].device).piece_bytes
-    if len({part.dtype for part in early}) == 1 and sum(part.nbytes for part in early) <= piece_bytes:
-        return [(early, final)]
-    runs = []
-    for sent, current in pairs:
-        elements = (piece_bytes - piece_bytes % 8) // sent.itemsize  # a checksum copies unaligned words
-        runs += [([a], [b]) for a, b in zip(sent.split(elements), current.split(elements), strict=True)]
-    return runs
-
-
-def _has_same_bytes(first: Tensor, second: Tensor) -> bool:
-    """Compare two flat CPU tensors of one size. Checksums would take a dozen operators each."""
-    first, second = first.contiguous(), second.contiguous()
-    return not _memcmp(first.data_ptr(), second.data_ptr(), first.nbytes)
-
-
-def _verified_factors(
-    groups: Mapping[int, tuple[Sequence[TensorPart], Sequence[TensorPart]]],
-) -> dict[int, float]:
-    """Return the factor of each group whose early parts, multiplied by it, equal the final parts."""
-    runs: list[tuple[int, list[Tensor], list[Tensor]]] = []  # each is compared as one tensor
-    for group, sides in groups.items():
-        early, final = ([part.values for part in parts] for parts in sides)
-        if early and early[0].is_cuda:  # FSDP produces gradients on its own stream
-            early[0].record_stream(torch.cuda.current_stream(early[0].device))
-        runs += [(group, *run) for run in _runs(early, final)]
-    pairs = [pair for _, early, final in runs for pair in zip(early, final, strict=True)]
-    if not pairs:
-        return {}
-    if all(early.is_cpu and _has_same_bytes(early, final) for early, final in pairs):
-        return dict.fromkeys(groups, 1.0)
-    largest = max((early for early, _ in pairs), key=Tensor.numel)
-    alike = [(a, b) for a, b in pairs if (a.dtype, a.device) == (largest.dtype, largest.device)]
-    factor = find_factor(alike) if largest.numel() else 1.0
-    if all(early.is_cpu for early, _ in pairs):
-        different = {group for group, (a,), (b,) in runs if not _has_same_bytes(scaled(a, factor), b)}
-        return dict.fromkeys(groups.keys() - different, factor)
-    count, pieces = len(runs), [early for _, early, _ in runs] + [final for _, _, final in runs]
-
-    def compared(at: int) -> Tensor:
-        whole = pieces[at][0] if len(pieces[at]) == 1 else torch.cat(pieces[at])
-        return scaled(whole, factor) if at < count else whole
-
-    sums = Checksums([tensors[0] for tensors in pieces], compared).read()
-    different = {group for at, (group, _, _) in enumerate(runs) if sums[at] != sums[count + at]}
-    return dict.fromkeys(groups.keys() - different, factor)
+def _is_comparable(sent: _Sent, final: EntryFormat) -> bool:
+    return sent.format.header == final.header and sent.payload.device == sent.format.device == final.device

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import chain, repeat
 
 from torch import Tensor
 
@@ -61,7 +62,7 @@ class MirrorLayout:
 
     def groups_of(self, names: Iterable[str]) -> set[int]:
         """Return the groups that hold pieces of these tensors. Other names are ignored."""
-        return {group for name in names for group in self._groups_of.get(name, ())}
+        return set(chain.from_iterable(map(self._groups_of.get, names, repeat(()))))
 
     def share(self, group: int, contents: ShardContents, sizes: Mapping[str, int]) -> int:
         """Return a group's share of `sizes`, which are given per tensor."""
@@ -82,17 +83,6 @@ class MirrorLayout:
                     yield TensorPart(address, piece.start, flat(tensor.data)[piece.start : piece.stop])
                 elif piece.start == 0:
                     yield TensorPart(address, 0, flat(tensor.data))
-
-    def gradient_parts(self, group: int, gradients: Mapping[str, Tensor]) -> list[TensorPart]:
-        """Return a group's share of `gradients`."""
-        parts = []
-        for piece in self.groups[group]:
-            if piece.name in gradients:
-                values = flat(gradients[piece.name])
-                if values.numel() != piece.stop - piece.start:
-                    values = values[piece.start : piece.stop]
-                parts.append(TensorPart((piece.name, "", ""), piece.start, values))
-        return parts
 
 
 def signature_of(shard: Shard, contents: ShardContents) -> tuple[object, ...]:

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from keepstep.core.types import Lineage
 from keepstep.worker.mirror.attachments import send_attachments
-from keepstep.worker.mirror.gradients import GradientLog
+from keepstep.worker.mirror.gradients import FinishedGradients
 from keepstep.worker.mirror.layout import MirrorLayout
 from keepstep.worker.mirror.rebuild_plans import Findings, LoggedUpdate, RebuildPlan, encode_index
 from keepstep.worker.mirror.survey import ShardSurvey
@@ -45,7 +45,7 @@ class RebuildPlanLog:
     def send_bases(self, layout: MirrorLayout, survey: ShardSurvey, groups: Iterable[int]) -> None:
         """Send the groups as they are now, and base `working` on them."""
         assert self.working is not None
-        keys = {group: self._uplink.put_parts(survey.base_parts(layout, group)) for group in sorted(groups)}
+        keys = {group: self._uplink.put_tensors(survey.base(layout, group)) for group in sorted(groups)}
         self.working = self.working.rebased(keys)
 
     def send_state(self, state: bytes, digest: str) -> None:
@@ -55,8 +55,7 @@ class RebuildPlanLog:
     def send_update(
         self,
         lineage: Lineage,
-        sender: GradientLog,
-        gradients: Mapping[str, Tensor],
+        gradients: FinishedGradients,
         settings: bytes,
         *,
         replayable: bool,
@@ -65,14 +64,14 @@ class RebuildPlanLog:
         """Send what backward has not sent of the update that leads to `lineage`, and return `pending`."""
         working = self.working
         assert working is not None
-        logged, missing = sender.finish(gradients)
+        logged, missing = gradients
         self.pending = None
         self.withdraw(lambda other: other.step > working.lineage.step)  # an earlier attempt
         early = {key for key, _ in logged.values()}
         if missing and self._uplink.has_surplus(self._keys() | early):
             self.publish(early)
-        for group, parts in missing.items():
-            logged[group] = self._uplink.put_parts(parts), 1.0
+        for group, entry in missing.items():
+            logged[group] = self._uplink.put_tensors(entry), 1.0
         update = LoggedUpdate(
             working.lineage.step, working.state, self._uplink.put_bytes(settings), logged, replayable
         )

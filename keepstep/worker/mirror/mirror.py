@@ -6,6 +6,7 @@ import functools
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import Any
 
 import torch
@@ -20,7 +21,7 @@ from keepstep.worker.mirror.gradients import GradientLog
 from keepstep.worker.mirror.host_copies import AfterCopies
 from keepstep.worker.mirror.layout import MirrorLayout
 from keepstep.worker.mirror.log import RebuildPlanLog
-from keepstep.worker.mirror.observer import ReplayObserver, StepCheck, gradients_of
+from keepstep.worker.mirror.observer import ReplayObserver, StepCheck
 from keepstep.worker.mirror.rebuild import Rebuilt
 from keepstep.worker.mirror.rebuild_plans import RebuildPlan, read_index
 from keepstep.worker.mirror.shard.shard import Codec, Shard, ShardContents, UnsupportedStateError
@@ -262,6 +263,7 @@ class ShardMirror:
         late_check = check if check is not None and self._can_check_later(check, description) else None
         wrong = [] if check is None or late_check is not None else self._conclude(check)
         self._update_estimate(shard, survey)
+        self._uplink.review_memory()
         if (log := self._log) is not None:
             applied = self._take_applied(log, was_applied=check is not None)
             due = self._advance(log, applied, is_wrong=bool(wrong))
@@ -441,14 +443,31 @@ class ShardMirror:
         shard = self._shard()
         survey = self._surveyor.survey(shard)
         observer = self._observer
-        changed = observer.changes(survey.fingerprinter.take())
+        # A GPU takes the checksums while the host predicts the update and prepares the gradients' comparison.
+        current = survey.fingerprinter.take()
         layout = self._prepare(shard, survey, at_barrier=True)
         owner = None if optimizer is None else shard.owner_of(optimizer)
         members = shard.wrappers.get(owner or "", ())
-        prediction = observer.predict(shard, None if deferred else optimizer, alone=self._resumes_script)
+        prediction = observer.predict(
+            shard, None if deferred else optimizer, lineage.step - 1, alone=self._resumes_script
+        )
         self._is_wrapped = bool(members) and not deferred
         self._promised = observer.is_reliable(prediction) and not self._is_wrapped
-        if (log := self._log) is not None:
+        names = list(chain.from_iterable(prediction.gradients.values()))
+        if (
+            self._resumes_script
+            and optimizer is not None
+            and (deferred or members or not prediction.complete)
+        ):
+            names = list(shard.names.values()) if owner is None else shard.stepping(owner)
+            names = [*names, *chain.from_iterable(map(shard.stepping, members))]
+        if (log := self._log) is None:
+            observer.changes(current)
+        else:
+            assert self._gradients is not None
+            gradients = shard.gradients(names)
+            finished = self._gradients.finish(gradients)
+            changed = observer.changes(current)
             is_new = log.working is None or log.working.layout != layout.digest
             if is_new:
                 log.working = None
@@ -463,22 +482,12 @@ class ShardMirror:
                 self._send_state(log, survey.describe(shard))
             if is_new and not self._resumes_script and log.working is not None:
                 log.offer(log.working)
-            names = [name for names in prediction.gradients.values() for name in names]
-            if (
-                self._resumes_script
-                and optimizer is not None
-                and (deferred or members or not prediction.complete)
-            ):
-                names = list(shard.names.values()) if owner is None else shard.stepping(owner)
-                names = [*names, *(name for member in members for name in shard.stepping(member))]
             if deferred:
-                self._deferred = layout.groups_of(gradients_of(shard, names))
+                self._deferred = layout.groups_of(gradients)
                 self._resent |= self._deferred
-            assert self._gradients is not None
             pending = log.send_update(
                 lineage,
-                self._gradients,
-                gradients_of(shard, names),
+                finished,
                 self._codec.encode((list(prediction.settings.items()), extra)),
                 replayable=(prediction.complete and not self._is_wrapped) or not self._resumes_script,
                 attachments=attachments,

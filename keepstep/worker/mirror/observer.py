@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 import torch
-from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep.worker.mirror import replay, trial
 from keepstep.worker.mirror.fingerprints import (
+    Checksummer,
     Checksums,
     Fingerprinter,
     Fingerprints,
@@ -26,10 +26,10 @@ from keepstep.worker.mirror.fingerprints import (
 )
 from keepstep.worker.mirror.host_copies import HostCopy
 from keepstep.worker.mirror.rebuild_plans import Findings
-from keepstep.worker.mirror.shard.shard import Codec, Shard, ShardContents
+from keepstep.worker.mirror.shard.shard import Codec, Shard, ShardContents, present_gradients
 
 EARLY_TRIALS = 3  # an optimizer's first updates; the very first one only creates its state
-TRIAL_INTERVAL = 64  # later updates between trials
+TRIAL_INTERVAL = 64  # steps between later trials
 _NO_ROOM = (
     "the GPU has no room to check that the mirror can repeat the updates of optimizer {owner} for all parameters. "
     "If it cannot, a recovery from the mirror will fail. Leave more GPU memory free to have this checked"
@@ -45,7 +45,7 @@ class UpdateResult:
 
     def read(self) -> Fingerprints:
         found = self.fingerprints.read()
-        return {name: found[name] for name in self.names}
+        return dict(zip(self.names, map(found.__getitem__, self.names), strict=True))
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +76,7 @@ class Prediction:
     """The update that a step is expected to apply."""
 
     shard: Shard
+    step: int  # the number of updates before it
     settings: dict[str, bytes]  # of the optimizers that can be replayed, in the order of their steps
     gradients: dict[str, list[str]]  # the parameters that each of them updates
     complete: bool  # whether these are all the optimizers that are expected to step
@@ -98,6 +99,7 @@ class ReplayObserver:
         self.expected: Fingerprints = {}
         self.prediction: Prediction | None = None
         self._updates: Counter[str] = Counter()
+        self._trial_intervals: dict[str, int] = {}  # the number of the one with each optimizer's last trial
         self._tried: Counter[str] = Counter()  # parameters, so that trials rotate through them
 
     def changes(self, current: PendingFingerprints) -> list[str]:
@@ -106,7 +108,7 @@ class ReplayObserver:
         changed, self.expected = differences(self.expected, found), found
         return changed
 
-    def predict(self, shard: Shard, optimizer: Optimizer | None, *, alone: bool) -> Prediction:
+    def predict(self, shard: Shard, optimizer: Optimizer | None, step: int, *, alone: bool) -> Prediction:
         """Predict a step whose first update is by `optimizer`. With `alone`, no other optimizer follows."""
         first = None if optimizer is None else shard.owner_of(optimizer)
         owners = [] if first is None else [first]
@@ -122,6 +124,7 @@ class ReplayObserver:
         logged = [owner for owner in owners if owner not in unreplayable]
         self.prediction = Prediction(
             shard,
+            step,
             {owner: replay.settings_of(shard, owner, self._codec) for owner in logged},
             {owner: _with_gradients(shard, owner) for owner in logged},
             complete=logged == owners and (optimizer is None or first is not None),
@@ -215,9 +218,14 @@ class ReplayObserver:
     def _prepare_trial(self, owner: str, contents: ShardContents) -> None:
         prediction, updates = self.prediction, self._updates[owner]
         assert prediction is not None
-        due = updates < EARLY_TRIALS or updates % TRIAL_INTERVAL == 0 or owner not in self.findings.verified
-        if not due or not (names := prediction.gradients[owner]):
+        # All ranks wait for a trial. So the job's step decides, and not the count of a worker that may be newer.
+        interval = prediction.step // TRIAL_INTERVAL
+        is_new = updates < EARLY_TRIALS or owner not in self.findings.verified
+        if not (is_new or interval != self._trial_intervals.get(owner)):
             return
+        if not (names := prediction.gradients[owner]):
+            return
+        self._trial_intervals[owner] = interval
         choice = trial.choose(prediction.shard, owner, names, contents, self._tried[owner])
         self._tried[owner] += len(choice.names) + len(choice.skipped)
         # During the first updates, the budget may not know yet how much the script leaves free.
@@ -225,7 +233,7 @@ class ReplayObserver:
             self._warn(_NO_ROOM.format(owner=owner))
         if not choice.names:
             return
-        gradients = gradients_of(prediction.shard, choice.names)
+        gradients = prediction.shard.gradients(choice.names)
         with self._skipping_trial_without_memory(owner, prediction):
             prediction.trials[owner] = trial.ReplayTrial(
                 prediction.shard, owner, contents, gradients, prediction.settings[owner], choice.shortened
@@ -259,13 +267,9 @@ class ReplayObserver:
 
     def _gradient_checksums(self, owner: str) -> Checksums:
         assert self.prediction is not None
-        return Checksums(list(gradients_of(self.prediction.shard, self.prediction.gradients[owner]).values()))
-
-
-def gradients_of(shard: Shard, names: list[str]) -> dict[str, Tensor]:
-    """Return the local gradients of those of `names` that have a dense one."""
-    return {name: gradient for name in names if (gradient := shard.gradient(name)) is not None}
+        gradients = self.prediction.shard.gradients(self.prediction.gradients[owner])
+        return Checksummer(list(gradients.values())).take()
 
 
 def _with_gradients(shard: Shard, owner: str) -> list[str]:
-    return [name for name in shard.stepping(owner) if shard.tensors[name].grad is not None]
+    return list(present_gradients(shard.tensors, shard.stepping(owner)))

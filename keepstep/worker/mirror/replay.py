@@ -7,10 +7,12 @@ no DTensors, so the script observes nothing and no rank communicates.
 from __future__ import annotations
 
 import contextlib
+import operator
 import random
 import sys
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterator, Mapping
+from itertools import compress, repeat
 from typing import Any
 
 import torch
@@ -26,6 +28,7 @@ from keepstep.worker.mirror.shard.shard import (
     custom_attributes,
     is_simple,
     local,
+    present_gradients,
     simple_attributes,
 )
 
@@ -34,6 +37,8 @@ _ELEMENTWISE = (
     *(optim.RMSprop, optim.Adagrad, optim.Adadelta, optim.ASGD, optim.Rprop),
 )
 _SCALER_ATTRIBUTES = ("grad_scale", "found_inf")  # GradScaler sets them around a fused optimizer's step
+_LAYOUT = operator.attrgetter("layout")
+_PLACEMENTS = operator.attrgetter("_spec.placements")  # the public property would run Python code
 _GLOBAL_HOOKS = ("_global_optimizer_pre_hooks", "_global_optimizer_post_hooks")
 
 
@@ -58,15 +63,21 @@ def why_not_replayable(shard: Shard, owner: str) -> str | None:
                 return f"keeps a {type(value).__name__} in its attribute {key}"
         if not all(isinstance(key, Tensor) for key in optimizer.state):
             return "has state that belongs to no parameter"
-    for name in shard.parameters[owner]:
-        parameter = shard.tensors[name]
-        if (gradient := parameter.grad) is None:
-            continue
-        if gradient.layout is not torch.strided:
-            return "has sparse gradients"
-        if isinstance(gradient, DTensor) and gradient.placements != getattr(parameter, "placements", None):
-            return "has gradients that are reduced during its update"
+    gradients = present_gradients(shard.tensors, shard.parameters[owner])
+    if not set(map(_LAYOUT, gradients.values())) <= {torch.strided}:
+        return "has sparse gradients"
+    if not _have_same_placements(list(gradients.values()), list(map(shard.tensors.__getitem__, gradients))):
+        return "has gradients that are reduced during its update"
     return None
+
+
+def _have_same_placements(gradients: list[Tensor], parameters: list[Tensor]) -> bool:
+    """Return whether each gradient that is a DTensor is distributed like its parameter."""
+    is_distributed = list(map(isinstance, gradients, repeat(DTensor)))
+    parameters = list(compress(parameters, is_distributed))
+    if not all(map(isinstance, parameters, repeat(DTensor))):
+        return False
+    return list(map(_PLACEMENTS, compress(gradients, is_distributed))) == list(map(_PLACEMENTS, parameters))
 
 
 def settings_of(shard: Shard, owner: str, codec: Codec) -> bytes:

@@ -6,6 +6,7 @@ optimizer either, which would then never be discarded.
 
 from __future__ import annotations
 
+import operator
 from itertools import chain, compress
 from typing import Any, NamedTuple
 
@@ -13,9 +14,9 @@ from torch import Tensor
 
 from keepstep.worker.mirror.fingerprints import Fingerprinter
 from keepstep.worker.mirror.layout import MirrorLayout, signature_of
-from keepstep.worker.mirror.shard.shard import Codec, Shard, is_simple, simple_attributes
+from keepstep.worker.mirror.shard.shard import Codec, Shard, are_simple, simple_attributes
 from keepstep.worker.mirror.shard.structure import Describer, PendingDescription
-from keepstep.worker.mirror.transport.entries import TensorPart
+from keepstep.worker.mirror.transport.entries import EntryTensors
 from keepstep.worker.tensors.guard import TensorGuard
 
 
@@ -34,7 +35,7 @@ class ShardSurvey:
         self.sizes = {name: contents.nbytes(name) for name in contents.tensors}
         self.is_on_host = all(tensor.is_cpu for tensor in contents.tensors.values())
         self._describer: Describer | None = None
-        self._base_parts: dict[tuple[str, int], list[TensorPart]] = {}  # by the layout's digest and the group
+        self._bases: dict[tuple[str, int], EntryTensors] = {}  # by the layout's digest and the group
 
     @property
     def was_described(self) -> bool:
@@ -46,14 +47,15 @@ class ShardSurvey:
             self._describer = Describer(shard, self.contents)
         return self._describer.take()
 
-    def base_parts(self, layout: MirrorLayout, group: int) -> list[TensorPart]:
+    def base(self, layout: MirrorLayout, group: int) -> EntryTensors:
         """Return a group's share of parameters and optimizer state."""
-        if (parts := self._base_parts.get((layout.digest, group))) is None:
+        if (entry := self._bases.get((layout.digest, group))) is None:
             parts = list(layout.base_parts(group, self.contents))
+            entry = EntryTensors.of(parts)
             # The part of a tensor that is not contiguous is a copy, and would not follow its updates.
             if all(self.contents.at(part.address).is_contiguous() for part in parts):
-                self._base_parts[layout.digest, group] = parts
-        return parts
+                self._bases[layout.digest, group] = entry
+        return entry
 
 
 class _Inputs(NamedTuple):
@@ -121,11 +123,13 @@ def _inputs_of(shard: Shard) -> _Inputs:
         values = list(chain.from_iterable(map(dict.values, states)))
         classes = list(map(type, values))
         tensor_classes = {cls for cls in set(classes) if issubclass(cls, Tensor)}
-        tensors += compress(values, map(tensor_classes.__contains__, classes))
-        plain_values = [value for value in values if type(value) not in tensor_classes]
-        if not all(map(is_simple, plain_values)):
+        is_tensor = list(map(tensor_classes.__contains__, classes))
+        tensors += compress(values, is_tensor)
+        plain_values = list(compress(values, map(operator.not_, is_tensor)))
+        if not are_simple(plain_values):
             return _Inputs(tensors, None)
-        others += [type(optimizer), names, list(map(list, states)), classes]
+        keys = list(chain.from_iterable(states))
+        others += [type(optimizer), names, list(map(len, states)), keys, classes]
         # Unlike equality, `repr` tells 0 from 0.0 and -0.0.
         others.append(repr((plain_values, simple_attributes(optimizer))))
         if owner not in shard.owned:

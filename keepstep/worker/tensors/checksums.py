@@ -2,6 +2,17 @@
 
 A tensor's bytes are laid out as rows of 64-bit words and summed by column; the column sums are then mixed and
 added with distinct odd weights. Any change within one word changes the result. This detects faults, not forgery.
+
+Calling an operator takes longer than summing a few megabytes on a GPU, and no foreach operator sums integers.
+So a `ChecksumPlan` divides the tensors by how they are read with the fewest kernels:
+
+    Tensors                                  How they are read                           Passes over their bytes
+    Large, contiguous and on a GPU           In place, a whole series with one `sum`     1
+    Small, and the last rows of the above    Packed by `cat`, and added by `index_add_`  3
+    All others                               One at a time                               1, or 3 with a copy
+
+A *series* consists of tensors with equally many rows at equal distances in memory. Any two of one size form a series,
+and PyTorch's allocator often places many in that way.
 """
 
 from __future__ import annotations
@@ -11,7 +22,8 @@ import itertools
 import random
 import struct
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -23,7 +35,11 @@ _COLUMNS = 509  # prime, so that faults at power-of-two strides fall into differ
 ROW_BYTES = 8 * _COLUMNS
 _BLOCK_ROWS = 16  # a CPU sums this many rows at the speed of its memory, and more at half of it
 _CHUNK_BYTES = 16384 * ROW_BYTES  # bounds the copy of an unaligned tensor
-_BATCH_BYTES = 32 << 20  # on a GPU, small tensors are packed: launching a kernel takes longer than running it
+_GPU_BATCH_BYTES = 32 << 20  # the largest temporary, unless the budget is smaller
+_CPU_BATCH_BYTES = 1 << 19  # stays in the cache
+_IN_PLACE_BYTES = 1 << 20  # packing a smaller tensor costs a GPU less than a launch
+_MAX_SERIES_BYTES = (1 << 31) - 1  # PyTorch splits a kernel whose offsets need more than 32 bits
+_TRIED_DISTANCES = 12  # a series may skip other tensors of its size, such as the rest of a layer
 
 
 def is_plain(tensor: Tensor) -> bool:
@@ -42,7 +58,7 @@ def checksums(tensors: Mapping[str, Tensor]) -> dict[str, int]:
         by_device.setdefault(tensor.device, []).append(name)
     found: dict[str, int] = {}
     for device, names in by_device.items():
-        sums = device_checksums((tensors[name] for name in names), len(names), device)
+        sums = ChecksumPlan([tensors[name] for name in names], device).run()
         found.update(zip(names, _to_integers(sums), strict=True))
     return found
 
@@ -56,65 +72,238 @@ def _to_integers(values: Tensor) -> list[int]:
 
 def as_bytes(tensor: Tensor) -> Tensor:
     """Return a flat uint8 view of a contiguous tensor, or a flat uint8 copy of any other."""
-    return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+    return _flat_view(tensor.contiguous()).view(torch.uint8)
+
+
+def zero_padding(like: Tensor, size_bytes: int) -> Tensor:
+    """Return up to `ROW_BYTES` zero bytes with the dtype and device of `like`. They are shared, so only read them."""
+    return _zeros(like.device, like.dtype, size_bytes)
 
 
 def device_checksums(tensors: Iterable[Tensor], count: int, device: torch.device) -> Tensor:
     """Return the checksums of `count` plain tensors on `device`, as a tensor there. The host does not wait."""
+    return ChecksumPlan(list(itertools.islice(tensors, count)), device).run()
+
+
+class ChecksumPlan:
+    """Repeats `device_checksums` for the same tensors, without Python work for each of them.
+
+    It keeps the tensors alive, and allocates nothing on their device between its runs. It follows a storage that has
+    moved. Its owner must drop it once a tensor has another storage, dtype, shape or strides.
+    """
+
+    def __init__(self, tensors: Sequence[Tensor], device: torch.device) -> None:
+        self._tensors = list(tensors)
+        self._device = device
+        self._addresses: list[int] = []
+        self._blocks: dict[int, list[_Block]] = {}  # by the size of a temporary, which varies within a step
+
+    def run(self) -> Tensor:
+        """Return the checksums as of now. Raises RuntimeError if a tensor's storage has been freed."""
+        if (addresses := list(map(Tensor.data_ptr, self._tensors))) != self._addresses:
+            self._addresses = addresses
+            self._blocks = {}
+        batch_bytes = _batch_bytes(self._device)
+        if batch_bytes not in self._blocks:
+            count = batch_bytes // ROW_BYTES
+            self._blocks[batch_bytes] = [
+                _Block(self._tensors[start : start + count], self._device, batch_bytes)
+                for start in range(0, len(self._tensors), count)
+            ]
+        found = [block.checksums() for block in self._blocks[batch_bytes]]
+        if not found:
+            return torch.empty(0, dtype=torch.int64, device=self._device)
+        return found[0] if len(found) == 1 else torch.cat(found)
+
+
+def _batch_bytes(device: torch.device) -> int:
+    """Return the size of the largest temporary. It is a power of two, so that few plans cover all budgets."""
     if device.type != "cuda":
-        return _checksums_of_block(tensors, count, device, _BATCH_BYTES)
-    piece_bytes = min(_BATCH_BYTES, budget_of(device).piece_bytes)
-    block_rows = piece_bytes // ROW_BYTES
-    remaining = iter(tensors)
-    blocks = [
-        _checksums_of_block(
-            itertools.islice(remaining, block_rows), min(block_rows, count - start), device, piece_bytes
-        )
-        for start in range(0, max(1, count), block_rows)
-    ]
-    return blocks[0] if len(blocks) == 1 else torch.cat(blocks)
+        return _CPU_BATCH_BYTES
+    return min(_GPU_BATCH_BYTES, 1 << budget_of(device).piece_bytes.bit_length() - 1)
 
 
-def _checksums_of_block(
-    tensors: Iterable[Tensor], count: int, device: torch.device, batch_bytes: int
-) -> Tensor:
-    rows = torch.zeros(count, ROW_BYTES, dtype=torch.uint8, device=device)
-    batches: defaultdict[torch.dtype, dict[int, Tensor]] = defaultdict(dict)
-    batched_bytes = 0
-    for index, tensor in zip(range(count), tensors, strict=True):
-        if not tensor.is_cuda or tensor.nbytes > batch_bytes // 4 or tensor.itemsize > 8:
-            _sum_columns(tensor, rows[index])
-            continue
-        if tensor.nbytes:
-            batches[tensor.dtype][index] = tensor
-        batched_bytes += tensor.nbytes + ROW_BYTES
-        if batched_bytes > batch_bytes:
-            batched_bytes = 0
-            while batches:
-                _sum_batch(batches.popitem()[1], rows)
-    for batch in batches.values():
-        _sum_batch(batch, rows)
-    sums = rows.view(torch.int64)
-    sums ^= (sums >> 31) & ((1 << 33) - 1)  # otherwise two flipped sign bits would cancel
-    return sums.mul_(_weights(device)).sum(1)
+class _Batch:
+    """Tensors of one dtype that are packed together, each padded to whole rows.
+
+    Attributes:
+        owners: For each tensor, the row of column sums to which it is added.
+    """
+
+    def __init__(self) -> None:
+        self.tensors: list[Tensor] = []
+        self.owners: list[int] = []
+        self.size_bytes = 0
+
+    def add(self, tensor: Tensor, owner: int) -> None:
+        self.tensors.append(tensor)
+        self.owners.append(owner)
+        self.size_bytes += tensor.nbytes + -tensor.nbytes % ROW_BYTES
+
+    @functools.cached_property
+    def _pieces(self) -> list[Tensor]:
+        pieces = []
+        for tensor in self.tensors:
+            pieces.append(tensor)
+            if gap_bytes := -tensor.nbytes % ROW_BYTES:
+                pieces.append(zero_padding(tensor, gap_bytes))
+        return pieces
+
+    @functools.cached_property
+    def _is_flat(self) -> bool:
+        return all(tensor.ndim == 1 for tensor in self.tensors)
+
+    @functools.cached_property
+    def _row_owners(self) -> Tensor:
+        counts = [-(-tensor.nbytes // ROW_BYTES) for tensor in self.tensors]
+        owners = torch.tensor(self.owners, device="cpu").repeat_interleave(torch.tensor(counts, device="cpu"))
+        return owners.pin_memory() if self.tensors[0].is_cuda else owners
+
+    def add_to(self, sums: Tensor) -> None:
+        try:
+            # `cat` takes 128 contiguous tensors per kernel. The others need a kernel each to become contiguous.
+            pack = torch.cat if self._is_flat else torch._utils._flatten_dense_tensors
+            words = pack(self._pieces).view(torch.uint8).view(torch.int64).view(-1, _COLUMNS)
+            owners = self._row_owners.to(sums.device, non_blocking=True)
+            sums.index_add_(0, owners, words)
+        except torch.OutOfMemoryError:
+            for tensor, owner in zip(self.tensors, self.owners, strict=True):
+                row = torch.zeros(ROW_BYTES, dtype=torch.uint8, device=sums.device)
+                _sum_columns(tensor, row)
+                sums[owner] += row.view(torch.int64)
 
 
-def _sum_batch(batch: dict[int, Tensor], rows: Tensor) -> None:
-    """Do what `_sum_columns` does for each tensor, with three kernels in all. The tensors share a dtype."""
-    first = next(iter(batch.values()))
-    sizes = [tensor.nbytes for tensor in batch.values()]
+class _Series(NamedTuple):
+    """Tensors whose whole rows are summed by one kernel.
+
+    Attributes:
+        positions: Their positions in the block.
+        words: Their memory, by tensor, row and column.
+    """
+
+    positions: Sequence[int]
+    words: Tensor
+
+
+class _Block:
+    """The plan for as many tensors as one temporary has rows of column sums.
+
+    The tensors of a series get adjacent rows, so that its kernel can write them.
+    """
+
+    def __init__(self, tensors: list[Tensor], device: torch.device, batch_bytes: int) -> None:
+        self._device = device
+        self._count = len(tensors)
+        self._batches: list[_Batch] = []
+        self._singles: list[tuple[Tensor, int]] = []  # each with its row
+        # `swap_tensors` refuses a tensor that has views, but those of `.data` do not count.
+        tensors = [_flat_view(tensor.data) if tensor.is_contiguous() else tensor for tensor in tensors]
+        large = {position: tensor for position, tensor in enumerate(tensors) if _is_read_in_place(tensor)}
+        series = list(_all_series(large))
+        self._words = [words for _, words in series]
+        self._row_counts = [*(len(positions) for positions, _ in series), len(tensors) - len(large)]
+        order = [position for positions, _ in series for position in positions]
+        order += [position for position in range(len(tensors)) if position not in large]
+        self._rows: Tensor | None = None  # of each tensor, unless they are in order
+        if order != sorted(order):
+            self._rows = torch.tensor(order, device="cpu").argsort().pin_memory()
+
+        filling: dict[tuple[torch.dtype, bool], _Batch] = {}
+        for row, position in enumerate(order):
+            tensor = tensors[position]
+            if position in large:
+                tensor = tensor[tensor.nbytes // ROW_BYTES * ROW_BYTES // tensor.itemsize :]
+            if tensor.nbytes > batch_bytes // 4 or tensor.itemsize > 8:
+                self._singles.append((tensor, row))
+            elif tensor.nbytes:
+                kind = tensor.dtype, tensor.is_contiguous()
+                if kind not in filling or filling[kind].size_bytes + tensor.nbytes + ROW_BYTES > batch_bytes:
+                    filling[kind] = _Batch()
+                    self._batches.append(filling[kind])
+                filling[kind].add(tensor, row)
+
+    def checksums(self) -> Tensor:
+        sums = torch.zeros(self._count, _COLUMNS, dtype=torch.int64, device=self._device)
+        for words, rows in zip(self._words, sums.split_with_sizes(self._row_counts), strict=False):
+            torch.sum(words, 1, out=rows)
+        for tensor, row in self._singles:
+            _sum_columns(tensor, sums[row].view(torch.uint8))
+        for batch in self._batches:
+            batch.add_to(sums)
+        sums ^= (sums >> 31) & ((1 << 33) - 1)  # otherwise two flipped sign bits would cancel
+        mixed = sums.mul_(_weights(self._device)).sum(1)
+        if self._rows is None:
+            return mixed
+        return mixed.index_select(0, self._rows.to(self._device, non_blocking=True))
+
+
+def _flat_view(tensor: Tensor) -> Tensor:
+    """Unlike `view`, this raises RuntimeError if the storage is too small, as after FSDP has freed it."""
+    return tensor.as_strided((tensor.numel(),), (1,))
+
+
+def _is_read_in_place(tensor: Tensor) -> bool:
+    return (
+        tensor.nbytes >= _IN_PLACE_BYTES
+        and tensor.is_cuda
+        and tensor.is_contiguous()
+        and tensor.itemsize <= 8
+        and tensor.data_ptr() % 8 == tensor.storage_offset() * tensor.itemsize % 8 == 0
+        and not (tensor.is_conj() or tensor.is_neg())
+    )
+
+
+def _all_series(tensors: Mapping[int, Tensor]) -> Iterator[_Series]:
+    """Divide flat tensors, which are given by position, into series."""
+    by_rows: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
+    for position, tensor in tensors.items():
+        by_rows[tensor.nbytes // ROW_BYTES].append((tensor.data_ptr(), position))
+    for rows, places in by_rows.items():
+        positions_at: defaultdict[int, list[int]] = defaultdict(list)  # tensors may share their memory
+        for address, position in places:
+            positions_at[address].append(position)
+        device = tensors[places[0][1]].device
+        while positions_at:
+            for addresses in equally_spaced(sorted(positions_at), _MAX_SERIES_BYTES - rows * ROW_BYTES):
+                positions = [positions_at[address].pop() for address in addresses]
+                if len(addresses) > 1 and (words := _words_at(addresses, rows, device)) is not None:
+                    yield _Series(positions, words)
+                    continue
+                for position in positions:
+                    whole_rows = tensors[position].view(torch.uint8)[: rows * ROW_BYTES]
+                    yield _Series([position], whole_rows.view(torch.int64).view(1, rows, _COLUMNS))
+            positions_at = defaultdict(list, {at: left for at, left in positions_at.items() if left})
+
+
+def equally_spaced(addresses: Sequence[int], max_distance: int) -> Iterator[range]:
+    """Divide sorted, distinct addresses into few ranges, none of whose ends are more than `max_distance` apart."""
+    left = dict.fromkeys(addresses)  # an ordered set
+    while left:
+        first, *neighbors = itertools.islice(left, 1 + _TRIED_DISTANCES)
+        longest = range(first, first + 1)
+        for neighbor in neighbors:
+            distance = neighbor - first
+            stop = neighbor
+            while stop in left and stop - first <= max_distance:
+                stop += distance
+            longest = max(longest, range(first, stop, distance), key=len)
+        for address in longest:
+            del left[address]
+        yield longest
+
+
+def _words_at(addresses: range, rows: int, device: torch.device) -> Tensor | None:
+    """Return a view of the whole rows at several addresses, or None if this PyTorch cannot make it.
+
+    The view's storage owns no memory, and may span several allocations. A kernel reads nothing between them.
+    """
+    size_bytes = addresses[-1] - addresses[0] + rows * ROW_BYTES
     try:
-        zeros = first.new_zeros(ROW_BYTES // first.itemsize)
-        padding = {size: zeros[: -size % ROW_BYTES // first.itemsize] for size in set(sizes)}
-        padded = [one for tensor in batch.values() for one in (tensor, padding[tensor.nbytes])]
-        words = torch._utils._flatten_dense_tensors(padded).view(torch.uint8).view(torch.int64)
-        counts = torch.tensor([-(-size // ROW_BYTES) for size in sizes], device="cpu")
-        owners = torch.tensor(list(batch), device="cpu").repeat_interleave(counts).pin_memory()
-        owners = owners.to(rows.device, non_blocking=True)
-        rows.view(torch.int64).index_add_(0, owners, words.view(len(owners), _COLUMNS))
-    except torch.OutOfMemoryError:
-        for index, tensor in batch.items():
-            _sum_columns(tensor, rows[index])
+        storage = torch._C._construct_storage_from_data_pointer(addresses[0], device, size_bytes)
+        words = torch.empty(0, dtype=torch.int64, device=device)
+        return words.set_(storage, 0, (len(addresses), rows, _COLUMNS), (addresses.step // 8, _COLUMNS, 1))
+    except (AttributeError, RuntimeError, TypeError):
+        return None
 
 
 def _sum_columns(tensor: Tensor, row: Tensor) -> None:
@@ -149,3 +338,14 @@ def _sum_columns(tensor: Tensor, row: Tensor) -> None:
 def _weights(device: torch.device) -> Tensor:
     generator = random.Random(0)
     return torch.tensor([generator.getrandbits(63) | 1 for _ in range(_COLUMNS)], device=device)
+
+
+@functools.cache
+def _zero_row(device: torch.device) -> Tensor:
+    # A blocking copy is complete before any stream reads it, unlike a kernel.
+    return torch.zeros(ROW_BYTES, dtype=torch.uint8, device="cpu").to(device)
+
+
+@functools.cache
+def _zeros(device: torch.device, dtype: torch.dtype, size_bytes: int) -> Tensor:
+    return _zero_row(device)[:size_bytes].view(dtype)

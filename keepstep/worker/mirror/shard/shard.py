@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import functools
+import operator
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain, compress, repeat
 from typing import Any
 
 import torch
@@ -20,6 +23,9 @@ _STANDARD_ATTRIBUTES = frozenset(
     | {"_zero_grad_profile_name", "_warned_capturable_if_run_uncaptured", "_step_supports_amp_scaling"}
 )
 _SIMPLE = (type(None), bool, int, float, str)
+_GRADIENT = operator.attrgetter("grad")
+_KIND = operator.attrgetter("layout", "requires_grad", "is_quantized", "is_cpu", "is_cuda")
+_PLAIN_KINDS = {(torch.strided, False, False, True, False), (torch.strided, False, False, False, True)}
 
 Address = tuple[str, str, str]  # tensor name, then the optimizer and key of its state, or two empty strings
 
@@ -92,9 +98,11 @@ class Shard:
             own = self.parameters[owner] = []
             groups = [group["params"] for group in optimizer.param_groups]
             for number, parameters in enumerate([self.owned[owner]] if owner in self.owned else groups):
-                for index, parameter in enumerate(parameters):
-                    own.append(self.names.setdefault(id(parameter), f"{owner}[{number}][{index}]"))
-                    self.tensors[own[-1]] = parameter
+                # A parameter that was listed before keeps its name.
+                offered = _parameter_names(owner, number, len(parameters))
+                names = list(map(self.names.setdefault, map(id, parameters), offered))
+                own += names
+                self.tensors.update(zip(names, parameters, strict=True))
         if tensors:
             seen = set(map(_memory, self.tensors.values()))
             for name, tensor in tensors.items():
@@ -108,13 +116,13 @@ class Shard:
     def groups(self, owner: str) -> list[list[str]]:
         """Return the names in each of an optimizer's present groups."""
         groups = self.optimizers[owner].param_groups
-        return [[self.names[id(parameter)] for parameter in group["params"]] for group in groups]
+        return [list(map(self.names.__getitem__, map(id, group["params"]))) for group in groups]
 
     def stepping(self, owner: str) -> list[str]:
         """Return the names of the parameters that an optimizer would update now."""
         if owner not in self.owned:
             return self.parameters[owner]
-        return [name for names in self.groups(owner) for name in names]
+        return list(chain.from_iterable(self.groups(owner)))
 
     def trained(self) -> list[str]:
         """Return the names of the optimizers' parameters that are not frozen.
@@ -147,8 +155,11 @@ class Shard:
 
         A sparse gradient counts as none: its update is never replayed, and a transparent snapshot holds it.
         """
-        gradient = self.tensors[name].grad
-        return None if gradient is None or gradient.is_sparse else plain(gradient, f"the gradient of {name}")
+        return self.gradients([name]).get(name)
+
+    def gradients(self, names: Sequence[str]) -> dict[str, Tensor]:
+        """Return the result of `gradient` for those of `names` that have one."""
+        return dense_gradients(self.tensors, names)
 
     def state_bytes(self) -> int:
         contents = self.contents()
@@ -156,6 +167,11 @@ class Shard:
 
     def gradient_bytes(self) -> int:
         return sum(local(self.tensors[name]).nbytes for name in self.trained())
+
+
+@functools.lru_cache(maxsize=4096)
+def _parameter_names(owner: str, group: int, count: int) -> tuple[str, ...]:
+    return tuple(f"{owner}[{group}][{index}]" for index in range(count))
 
 
 def local(tensor: Tensor) -> Tensor:
@@ -179,6 +195,28 @@ def plain(tensor: Tensor, name: str) -> Tensor:
     return part
 
 
+def present_gradients(parameters: Mapping[str, Tensor], names: Sequence[str]) -> dict[str, Tensor]:
+    """Return `.grad` of those of `names` that have one."""
+    found = list(map(_GRADIENT, map(parameters.__getitem__, names)))
+    return dict(compress(zip(names, found, strict=True), map(operator.is_not, found, repeat(None))))
+
+
+def dense_gradients(parameters: Mapping[str, Tensor], names: Sequence[str]) -> dict[str, Tensor]:
+    """Return `plain` of the gradients of `names` that are present and not sparse. Raises UnsupportedStateError."""
+    found = present_gradients(parameters, names)
+    parts = list(found.values())
+    if DTensor in (classes := set(map(type, parts))) and classes <= {Tensor, DTensor}:
+        parts = list(map(getattr, parts, repeat("_local_tensor"), parts))
+        classes = set(map(type, parts))
+    if classes <= {Tensor} and set(map(_KIND, parts)) <= _PLAIN_KINDS:
+        return dict(zip(found, parts, strict=True))
+    return {
+        name: plain(gradient, f"the gradient of {name}")
+        for name, gradient in found.items()
+        if not gradient.is_sparse
+    }
+
+
 def _plain_state(state: Mapping[str, Any], name: str) -> dict[str, Any]:
     return {key: plain(value, name) if isinstance(value, Tensor) else value for key, value in state.items()}
 
@@ -195,6 +233,10 @@ def is_bulk(value: Any) -> bool:
 
 def is_simple(value: Any) -> bool:
     return type(value) in _SIMPLE or (type(value) is tuple and all(map(is_simple, value)))
+
+
+def are_simple(values: Sequence[Any]) -> bool:
+    return set(map(type, values)).issubset(_SIMPLE) or all(map(is_simple, values))
 
 
 def custom_attributes(optimizer: Optimizer) -> dict[str, Any]:

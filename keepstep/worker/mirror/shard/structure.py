@@ -77,12 +77,13 @@ class Describer:
         }
         # The layout is most of it, and JSON is several times faster than a lossless codec.
         self._head = json.dumps(state_layout).encode(), values, unusual, contents.attributes, contents.shared
-        self._scalars = [list(by_row.values()) for by_row in scalars.values()]
+        # `stack` would make these views each time. Those of `.data` do not hinder `swap_tensors`.
+        self._scalars = [[scalar.data.view(1) for scalar in by_row.values()] for by_row in scalars.values()]
         self._is_immutable = all(map(is_simple, values)) and not any(contents.shared.values())
 
     def take(self) -> PendingDescription:
         """Copy the scalars as of now, without waiting for a GPU."""
-        stacks = [HostCopy(torch.stack(scalars)) for scalars in self._scalars]
+        stacks = [HostCopy(torch.cat(scalars)) for scalars in self._scalars]
         return PendingDescription(self._head, stacks, self._is_immutable)
 
 

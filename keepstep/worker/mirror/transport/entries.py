@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 
 import torch
 from torch import Tensor
 
 from keepstep.worker.mirror.shard.shard import Address
 from keepstep.worker.tensors.buffers import memory_of
-from keepstep.worker.tensors.checksums import as_bytes
+from keepstep.worker.tensors.checksums import as_bytes, zero_padding
 from keepstep.worker.tensors.tensors import dtype_named
 
 _LENGTH = struct.Struct("<I")
@@ -29,62 +31,105 @@ class TensorPart:
     values: Tensor  # flat and contiguous
 
 
-def header(parts: Sequence[TensorPart]) -> bytes:
-    rows = [[*part.address, part.start, part.values.numel(), str(part.values.dtype)] for part in parts]
-    text = json.dumps(rows, separators=(",", ":")).encode()
-    text = text.ljust(_aligned(_LENGTH.size + len(text)) - _LENGTH.size)
-    return _LENGTH.pack(len(text)) + text
+@dataclass(frozen=True, slots=True)
+class EntryFormat:
+    """All that an entry derives from its parts, other than their elements. It can be reused from step to step.
+
+    Attributes:
+        sizes: The bytes of each part.
+        offsets: Where each part begins in the payload, which follows the header.
+        gaps: The position of each part that padding follows, with the bytes of that padding.
+        dtype: That in which the parts can be handled as one tensor, without a view of each one's bytes, if any.
+        device: That of all parts, if they share one.
+    """
+
+    header: bytes
+    sizes: tuple[int, ...]
+    offsets: tuple[int, ...]
+    gaps: tuple[tuple[int, int], ...]
+    payload_bytes: int
+    dtype: torch.dtype | None
+    device: torch.device | None
+
+    @classmethod
+    def of(cls, parts: Sequence[TensorPart]) -> EntryFormat:
+        rows = [[*part.address, part.start, part.values.numel(), str(part.values.dtype)] for part in parts]
+        text = json.dumps(rows, separators=(",", ":")).encode()
+        text = text.ljust(_aligned(_LENGTH.size + len(text)) - _LENGTH.size)
+        sizes = tuple(part.values.nbytes for part in parts)
+        *offsets, payload_bytes = accumulate(map(_aligned, sizes), initial=0)
+        dtypes = {part.values.dtype for part in parts}
+        devices = {part.values.device for part in parts}
+        return cls(
+            header=_LENGTH.pack(len(text)) + text,
+            sizes=sizes,
+            offsets=tuple(offsets),
+            gaps=tuple((at, -size % _ALIGNMENT) for at, size in enumerate(sizes) if size % _ALIGNMENT),
+            payload_bytes=payload_bytes,
+            dtype=dtypes.pop() if len(dtypes) == 1 and dtypes <= _USUAL_DTYPES else None,
+            device=devices.pop() if len(devices) == 1 else None,
+        )
+
+    @property
+    def gpu(self) -> torch.device | None:
+        """The GPU that holds all parts, if there is one."""
+        return self.device if self.device is not None and self.device.type == "cuda" else None
+
+    @property
+    def is_on_host(self) -> bool:
+        return not self.sizes or (self.device is not None and self.device.type == "cpu")
+
+    def padded(self, values: Sequence[Tensor], padding: Callable[[Tensor, int], Tensor]) -> list[Tensor]:
+        """Return the parts' values, with the result of `padding(part, size_bytes)` in each gap."""
+        pieces = list(values)
+        for position, size_bytes in reversed(self.gaps):
+            pieces.insert(position + 1, padding(values[position], size_bytes))
+        return pieces
 
 
-def payload_bytes(parts: Sequence[TensorPart]) -> int:
-    return sum([-(-part.values.nbytes // _ALIGNMENT) for part in parts]) * _ALIGNMENT
+class EntryTensors:
+    """The parts of an entry. It can be sent repeatedly, for as long as only their elements change.
 
+    Attributes:
+        values: The flat, contiguous elements of each part.
+    """
 
-def common_dtype(parts: Sequence[TensorPart]) -> torch.dtype | None:
-    """Return the dtype in which the parts can be handled as one tensor, without a view of each one's bytes."""
-    dtypes = {part.values.dtype for part in parts}
-    return dtypes.pop() if len(dtypes) == 1 and dtypes <= _USUAL_DTYPES else None
+    def __init__(self, entry_format: EntryFormat, values: list[Tensor]) -> None:
+        self.format = entry_format
+        self.values = values
 
+    @classmethod
+    def of(cls, parts: Sequence[TensorPart]) -> EntryTensors:
+        return cls(EntryFormat.of(parts), [part.values for part in parts])
 
-def placed(parts: Sequence[TensorPart], payload: Tensor) -> list[Tensor]:
-    """Return the view of `payload`, a uint8 tensor, that holds each part."""
-    if payload.numel() and (dtype := common_dtype(parts)) is not None:
-        lengths = [part.values.numel() for part in parts]
-        padded = [_aligned(length * dtype.itemsize) // dtype.itemsize for length in lengths]
-        slots = payload[: sum(padded) * dtype.itemsize].view(dtype).split_with_sizes(padded)
+    @functools.cached_property
+    def has_plain_bytes(self) -> bool:
+        """Whether the memory holds the elements themselves, and not their conjugates or negatives."""
+        return not (any(map(Tensor.is_conj, self.values)) or any(map(Tensor.is_neg, self.values)))
+
+    @functools.cached_property
+    def byte_pieces(self) -> list[Tensor]:
+        """Views of parts on one device as uint8, with zeros between them. Together they are the payload."""
+        pieces = self.format.padded(list(map(as_bytes, self.values)), zero_padding)
+        return [piece for piece in pieces if piece.numel()]
+
+    @functools.cached_property
+    def _typed_pieces(self) -> list[Tensor]:
+        return self.format.padded(self.values, zero_padding)
+
+    def pack(self, payload: Tensor) -> None:
+        """Fill a uint8 tensor on the parts' device with the payload, in one operation."""
+        if (dtype := self.format.dtype) is None:
+            torch.cat(self.byte_pieces, out=payload)
+        else:
+            torch.cat(self._typed_pieces, out=payload.view(dtype))
+
+    def placed(self, payload: Tensor) -> list[Tensor]:
+        """Return the view of `payload`, a uint8 tensor, that holds each part."""
         return [
-            slot if slot.numel() == length else slot[:length]
-            for slot, length in zip(slots, lengths, strict=True)
+            payload[offset : offset + values.nbytes].view(values.dtype)
+            for offset, values in zip(self.format.offsets, self.values, strict=True)
         ]
-    views, offset = [], 0
-    for part in parts:
-        views.append(payload[offset : offset + part.values.nbytes].view(part.values.dtype))
-        offset += _aligned(part.values.nbytes)
-    return views
-
-
-def pack(parts: Sequence[TensorPart], payload: Tensor) -> None:
-    """Fill `payload` as `placed` divides it, in one operation. The padding has arbitrary bytes."""
-    if (dtype := common_dtype(parts)) is None:
-        torch.cat(payload_pieces(parts), out=payload)
-        return
-    pieces, padding = [], payload.new_empty(_ALIGNMENT, dtype=dtype)
-    for part in parts:
-        pieces.append(part.values)
-        if gap_bytes := -part.values.nbytes % _ALIGNMENT:
-            pieces.append(padding[: gap_bytes // dtype.itemsize])
-    torch.cat(pieces, out=payload.view(dtype))
-
-
-def payload_pieces(parts: Sequence[TensorPart]) -> list[Tensor]:
-    """Return uint8 views of parts on one device, with padding between them. Together they are the payload."""
-    pieces, padding = [], parts[0].values.new_empty(_ALIGNMENT, dtype=torch.uint8)
-    for part in parts:
-        if size := part.values.nbytes:
-            pieces.append(as_bytes(part.values))
-        if size % _ALIGNMENT:
-            pieces.append(padding[: -size % _ALIGNMENT])
-    return pieces
 
 
 def parse(entry: Tensor) -> Iterator[TensorPart]:

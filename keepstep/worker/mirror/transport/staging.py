@@ -8,16 +8,14 @@ host has no room for copies.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
 from keepstep import clock
-from keepstep.worker.mirror.transport import entries
 from keepstep.worker.mirror.transport.bodies import LARGE_BYTES, ROW_BYTES, BodyWriter, sum_columns
-from keepstep.worker.mirror.transport.entries import TensorPart
+from keepstep.worker.mirror.transport.entries import EntryFormat, EntryTensors
 from keepstep.worker.process.cuda_graphs import select_gpu
 from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.tensors.device_budget import budget_of
@@ -33,6 +31,7 @@ class Staged:
 
     Attributes:
         sources: Flat uint8 tensors on one device that make up the payload. On a GPU, only once `ready` has passed.
+        size_bytes: That of the header and the sources.
         sums: Their `sum_columns`.
         host_buffer: The stager's memory that holds them.
         device_wait_s: How long the sender waited for the step's kernels, until `device_busy_at_s`.
@@ -40,16 +39,13 @@ class Staged:
 
     header: bytes
     sources: list[Tensor]
+    size_bytes: int
     ready: torch.cuda.Event | None = None
     sums: Tensor | None = None
     host_buffer: Tensor | None = None
     abandoned: bool = False
     device_wait_s: float = 0.0
     device_busy_at_s: float = 0.0
-    size_bytes: int = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.size_bytes = len(self.header) + sum(source.nbytes for source in self.sources)
 
     def write_to(self, target: BodyWriter) -> None:
         if self.ready is None:
@@ -70,25 +66,24 @@ class Staged:
         self.sums = None
 
 
-def gains_from_early_copy(parts: Sequence[TensorPart], *, avoids_host_copies: bool) -> bool:
+def gains_from_early_copy(entry_format: EntryFormat, *, avoids_host_copies: bool) -> bool:
     """Return whether `Stager.stage` would copy the parts on their own device, and faster than they are written."""
-    if (gpu := _only_gpu(parts)) is not None:
-        return _packed_bytes(entries.payload_bytes(parts)) <= budget_of(gpu).size_bytes
-    return not avoids_host_copies and all(part.values.is_cpu for part in parts)
+    if (gpu := entry_format.gpu) is not None:
+        return _packed_bytes(entry_format.payload_bytes) <= budget_of(gpu).size_bytes
+    return not avoids_host_copies and entry_format.is_on_host
 
 
-def in_place(parts: Sequence[TensorPart]) -> Staged | None:
+def in_place(entry: EntryTensors) -> Staged | None:
     """Return an entry that reads the parts themselves, or None if they are better copied."""
-    if entries.payload_bytes(parts) < LARGE_BYTES or gains_from_early_copy(parts, avoids_host_copies=True):
+    entry_format = entry.format
+    if entry_format.payload_bytes < LARGE_BYTES or entry_format.device is None:
         return None
-    if any(part.values.is_conj() or part.values.is_neg() for part in parts):
+    if gains_from_early_copy(entry_format, avoids_host_copies=True) or not entry.has_plain_bytes:
         return None
-    gpu = _only_gpu(parts)
-    if gpu is None and not all(part.values.is_cpu for part in parts):
-        return None
-    sources = entries.payload_pieces(parts)
+    gpu = entry_format.gpu
     ready = None if gpu is None else torch.cuda.current_stream(gpu).record_event()
-    return Staged(entries.header(parts), sources, ready)
+    header = entry_format.header
+    return Staged(header, entry.byte_pieces, len(header) + entry_format.payload_bytes, ready)
 
 
 def _packed_bytes(payload_bytes: int) -> int:
@@ -98,21 +93,19 @@ def _packed_bytes(payload_bytes: int) -> int:
     return payload_bytes + -payload_bytes % ROW_BYTES + ROW_BYTES
 
 
-def _pack(parts: Sequence[TensorPart], payload_bytes: int, gpu: torch.device) -> Staged | None:
+def _pack(entry: EntryTensors, gpu: torch.device) -> Staged | None:
+    payload_bytes = entry.format.payload_bytes
     packed = budget_of(gpu).allocate(_packed_bytes(payload_bytes))
     if packed is None:
         return None
-    entries.pack(parts, packed[:payload_bytes])
+    entry.pack(packed[:payload_bytes])
     sums = None
     if payload_bytes >= LARGE_BYTES:
         packed, sums = packed[:-ROW_BYTES], packed[-ROW_BYTES:]
         sum_columns(packed, sums)
-    return Staged(entries.header(parts), [packed], torch.cuda.current_stream(gpu).record_event(), sums)
-
-
-def _only_gpu(parts: Sequence[TensorPart]) -> torch.device | None:
-    devices = {part.values.device for part in parts}
-    return next((device for device in devices if len(devices) == 1 and device.type == "cuda"), None)
+    header = entry.format.header
+    ready = torch.cuda.current_stream(gpu).record_event()
+    return Staged(header, [packed], len(header) + packed.nbytes, ready, sums)
 
 
 class Stager:
@@ -122,18 +115,22 @@ class Stager:
         self._free: list[Tensor] = []
         self._idle: list[Tensor] = []  # free since before the last `trim`
 
-    def stage(self, parts: Sequence[TensorPart]) -> Staged:
+    def stage(self, entry: EntryTensors) -> Staged:
         """Copy the parts as they are at this point of the current stream. The entry has one source."""
-        size_bytes, gpu = entries.payload_bytes(parts), _only_gpu(parts)
-        if gpu is not None and size_bytes and (staged := _pack(parts, size_bytes, gpu)) is not None:
+        entry_format = entry.format
+        size_bytes = entry_format.payload_bytes
+        gpu = entry_format.gpu
+        if gpu is not None and size_bytes and (staged := _pack(entry, gpu)) is not None:
             return staged
         buffer = self._buffer(size_bytes)
-        if size_bytes and entries.common_dtype(parts) and all(part.values.is_cpu for part in parts):
-            entries.pack(parts, buffer[:size_bytes])
+        payload = buffer[:size_bytes]
+        if size_bytes and entry_format.dtype is not None and entry_format.is_on_host:
+            entry.pack(payload)
         else:
-            for view, part in zip(entries.placed(parts, buffer), parts, strict=True):
-                view.copy_(part.values)
-        return Staged(entries.header(parts), [buffer[:size_bytes]], host_buffer=buffer)
+            for view, values in zip(entry.placed(buffer), entry.values, strict=True):
+                view.copy_(values)
+        header = entry_format.header
+        return Staged(header, [payload], len(header) + size_bytes, host_buffer=buffer)
 
     def release(self, staged: Staged) -> None:
         """Reuse the memory of an entry that has been sent."""

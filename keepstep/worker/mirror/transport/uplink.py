@@ -18,7 +18,7 @@ from keepstep.worker.mirror.rebuild_plans import INDEX_KEY
 from keepstep.worker.mirror.transport.bodies import Body, HostBody
 from keepstep.worker.mirror.transport.client import Entry, MirrorClient, MirrorWriter
 from keepstep.worker.mirror.transport.delay import DelayMeter
-from keepstep.worker.mirror.transport.entries import TensorPart
+from keepstep.worker.mirror.transport.entries import EntryTensors, TensorPart
 from keepstep.worker.mirror.transport.staging import Staged, Stager, in_place
 from keepstep.worker.mirror.transport.writer import DATA_CONNECTIONS
 
@@ -160,20 +160,24 @@ class Uplink:
 
     def put_parts(self, parts: Sequence[TensorPart], *, key: str | None = None) -> str:
         """Queue the parts, and return their key. They must not change until `publish` or `close` has returned."""
+        return self.put_tensors(EntryTensors.of(parts), key=key)
+
+    def put_tensors(self, entry: EntryTensors, *, key: str | None = None) -> str:
+        """Like `put_parts`, for parts whose format is known."""
         if self._writer is not None and self._writer.failure:
             return self._add(HostBody((), 0), key)  # nothing is stored any more, so keep no tensors
-        staged = in_place(parts) if self.avoids_host_copies else None
+        staged = in_place(entry) if self.avoids_host_copies else None
         if staged is None:
-            return self._add_staged(self._stager.stage(parts), key)
+            return self._add_staged(self._stager.stage(entry), key)
         key = self._add_staged(staged, key)
         self._in_place.append((self._ticket, staged))
         # Parts can be temporary copies of tensors that are not contiguous, so only a few may exist at once.
         self._await_in_place(leave=DATA_CONNECTIONS)
         return key
 
-    def put_copy(self, parts: Sequence[TensorPart]) -> tuple[str, Tensor]:
+    def put_copy(self, entry: EntryTensors) -> tuple[str, Tensor]:
         """Queue a copy of the parts. Returns its key and its payload, which is valid until `end_step`."""
-        staged = self._stager.stage(parts)
+        staged = self._stager.stage(entry)
         (payload,) = staged.sources
         return self._add_staged(staged), payload
 
@@ -244,9 +248,6 @@ class Uplink:
         flushed = self.flush(backlog_bytes=backlog_bytes)
         now_s, writer = clock.running_s(), self._writer
         self._stager.trim()
-        if self.is_open and now_s >= self._memory_check_due_s:
-            # A rank that makes copies already has their buffers.
-            self._check_memory(self._mirror_bytes if self._lacks_memory else 0)
         in_place_wait_s, self._in_place_wait_s = self._in_place_wait_s, 0.0
         counted_until_s = 0.0
         while self._sending and writer is not None and writer.done(self._sending[0][0]):
@@ -262,6 +263,12 @@ class Uplink:
             traffic = replace(writer.traffic, sending_s=writer.traffic.sending_s - self._device_wait_s)
             self.delay.add_step(now_s, now_s - began_s + in_place_wait_s, traffic)
         return flushed
+
+    def review_memory(self) -> None:
+        """Decide again whether the host has room for copies, if that is due. Call between steps."""
+        if self.is_open and clock.running_s() >= self._memory_check_due_s:
+            # A rank that makes copies already has their buffers.
+            self._check_memory(self._mirror_bytes if self._lacks_memory else 0)
 
     def wake(self) -> None:
         if (writer := self._opening or self._writer) is not None:

@@ -10,6 +10,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from keepstep.worker.mirror.fingerprints import digest_of
 from keepstep.worker.mirror.shard.shard import Shard
+from tests.support.mirror_work import lines_in_a_step, steady_step
 from tests.support.mirrored_rank import CODEC, Rank, state_of
 from tests.support.mirrors import mirror_nodes
 
@@ -119,3 +120,11 @@ def test_fingerprints_are_those_in_released_checkpoints():
     optimizer = torch.optim.SGD([weight])
     optimizer.state[weight] = {"step": torch.tensor(2.0), "count": 3, "rows": weight[:6].view(2, 3).t()}
     assert digest_of(Shard({"0.0": optimizer}).contents(), CODEC) == "ad44e397e9bb8fdc"
+
+
+def test_steady_step_does_no_python_work_per_tensor():
+    lines = []
+    for tensors in (12, 300):
+        with steady_step(tensors, "cpu") as step:
+            lines.append(lines_in_a_step(step))
+    assert lines[1] <= lines[0] + 100 <= 4000, lines
