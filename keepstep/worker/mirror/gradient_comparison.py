@@ -125,7 +125,7 @@ def _spans(groups: Mapping[int, SentGroup], factor: float, limit_bytes: int) -> 
     for number, (payload, final) in groups.items():
         entry_format = final.format
         if entry_format.dtype is not None and entry_format.payload_bytes <= limit_bytes:
-            sent = payload[: entry_format.payload_bytes].view(entry_format.dtype)
+            sent = payload.as_strided((entry_format.payload_bytes,), (1,)).view(entry_format.dtype)
             yield _Span(number, sent, entry_format.padded(final.values, padding))
             continue
         for offset, values in zip(entry_format.offsets, final.values, strict=True):

@@ -6,10 +6,10 @@ once, and a step only checks those properties and makes the views, both in bulk.
 
 from __future__ import annotations
 
-import dataclasses
 import operator
 from collections.abc import Iterable, Mapping
-from typing import Any
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -26,50 +26,45 @@ def _properties(gradients: Iterable[Tensor]) -> list[Any]:
     return [*map(Tensor.numel, tensors), *map(_DTYPE, tensors), *map(Tensor.get_device, tensors)]
 
 
+class _Cut(NamedTuple):
+    """The piece of a gradient that reaches into another group. Only a group's first and last one can."""
+
+    position: int
+    start: int
+    elements: int
+
+
 class GroupPlan:
     """How some of a group's gradients make up its entry. It keeps none of them alive."""
 
     def __init__(self, pieces: list[ElementRange], gradients: Mapping[str, Tensor]) -> None:
         self.names = [piece.name for piece in pieces]
         self.properties = _properties(map(gradients.__getitem__, self.names))
-        # Only the first and the last tensor can reach into other groups.
-        self._cuts = [
-            (position, slice(piece.start, piece.stop))
-            for position, piece in enumerate(pieces)
-            if piece.stop - piece.start != gradients[piece.name].numel()
-        ]
-        self.format = EntryFormat.of(
-            [
-                TensorPart((piece.name, "", ""), piece.start, _stand_in(gradients[piece.name], piece))
-                for piece in pieces
-            ]
-        )
+        self._cuts: list[_Cut] = []
+        parts = []
+        for position, piece in enumerate(pieces):
+            gradient = gradients[piece.name]
+            elements = len(range(gradient.numel())[piece.start : piece.stop])
+            if elements != gradient.numel():
+                self._cuts.append(_Cut(position, min(piece.start, gradient.numel()), elements))
+            # The format needs no elements, and flattening could copy them.
+            parts.append(
+                TensorPart((piece.name, "", ""), piece.start, gradient.as_strided((elements,), (0,)))
+            )
+        self._format = EntryFormat.of(parts)
 
     def entry(self, gradients: Mapping[str, Tensor]) -> EntryTensors:
         """Return the group's share of gradients that have the planned properties."""
-        tensors = list(map(gradients.__getitem__, self.names))
-        if not all(map(Tensor.is_contiguous, tensors)):
-            values = list(map(flat, tensors))
-            # A copy is on the host if the GPU has no room for it.
-            if _properties(values) != self.properties:
-                return self._moved_entry(self._cut(values))
-            return EntryTensors(self.format, self._cut(values))
-        return EntryTensors(self.format, self._cut(list(map(Tensor.flatten, tensors))))
-
-    def _cut(self, values: list[Tensor]) -> list[Tensor]:
-        for position, elements in self._cuts:
-            values[position] = values[position][elements]
-        return values
-
-    def _moved_entry(self, values: list[Tensor]) -> EntryTensors:
-        devices = {tensor.device for tensor in values}
-        device = devices.pop() if len(devices) == 1 else None
-        return EntryTensors(dataclasses.replace(self.format, device=device), values)
-
-
-def _stand_in(gradient: Tensor, piece: ElementRange) -> Tensor:
-    """Return a flat view with the properties of a piece. Unlike `flat`, it never copies."""
-    return gradient.as_strided((len(range(gradient.numel())[piece.start : piece.stop]),), (0,))
+        values = list(map(gradients.__getitem__, self.names))
+        entry_format = self._format
+        if not all(map(Tensor.is_contiguous, values)):
+            values = list(map(flat, values))
+            devices = {tensor.device for tensor in values}  # a copy is on the host if the GPU has no room
+            entry_format = replace(entry_format, device=devices.pop() if len(devices) == 1 else None)
+        for position, start, elements in self._cuts:
+            whole = values[position]  # slicing it would take three times as long
+            values[position] = whole.as_strided((elements,), (1,), whole.storage_offset() + start)
+        return EntryTensors(entry_format, list(map(Tensor.flatten, values)))
 
 
 class GradientEntries:

@@ -17,6 +17,7 @@ from keepstep.worker.mirror.transport.entries import TensorPart
 _ROLLING_BYTES = 32 << 20  # of parameters per group; their optimizer state comes on top
 _MINOR_PARTS = 32  # tensors of up to 1/32 of the trained bytes may get groups of their own
 _CONSTANT_BYTES = 8 << 20  # a change to an untrained tensor resends its whole group
+_CUT_BYTES = 16  # tensors are cut at multiples of this, or a GPU would pack them without vector loads
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +107,9 @@ def _divide(tensors: Mapping[str, Tensor], whole: set[str], count: int) -> list[
         start, elements, width = 0, tensor.numel(), tensor.element_size()
         while True:
             number, used = divmod(offset, size_bytes)
-            stop = elements if name in whole else min(elements, start - (used - size_bytes) // width)
+            room_bytes = size_bytes - used
+            room_bytes += -room_bytes % _CUT_BYTES
+            stop = elements if name in whole else min(elements, start + room_bytes // width)
             groups.setdefault(min(number, count - 1), []).append(ElementRange(name, start, stop))
             offset += (stop - start) * width
             if (start := stop) == elements:

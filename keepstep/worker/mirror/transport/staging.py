@@ -98,10 +98,10 @@ def _pack(entry: EntryTensors, gpu: torch.device) -> Staged | None:
     packed = budget_of(gpu).allocate(_packed_bytes(payload_bytes))
     if packed is None:
         return None
-    entry.pack(packed[:payload_bytes])
+    entry.pack(packed.as_strided((payload_bytes,), (1,)))  # faster than slicing
     sums = None
     if payload_bytes >= LARGE_BYTES:
-        packed, sums = packed[:-ROW_BYTES], packed[-ROW_BYTES:]
+        packed, sums = packed.split_with_sizes((packed.numel() - ROW_BYTES, ROW_BYTES))
         sum_columns(packed, sums)
     header = entry.format.header
     ready = torch.cuda.current_stream(gpu).record_event()
