@@ -453,18 +453,18 @@ class ShardMirror:
         )
         self._is_wrapped = bool(members) and not deferred
         self._promised = observer.is_reliable(prediction) and not self._is_wrapped
-        names = list(chain.from_iterable(prediction.gradients.values()))
-        if (
-            self._resumes_script
-            and optimizer is not None
-            and (deferred or members or not prediction.complete)
-        ):
-            names = list(shard.names.values()) if owner is None else shard.stepping(owner)
-            names = [*names, *chain.from_iterable(map(shard.stepping, members))]
         if (log := self._log) is None:
             observer.changes(current)
         else:
             assert self._gradients is not None
+            names = list(chain.from_iterable(prediction.gradients.values()))
+            if (
+                self._resumes_script
+                and optimizer is not None
+                and (deferred or members or not prediction.complete)
+            ):
+                names = list(shard.names.values()) if owner is None else shard.stepping(owner)
+                names = [*names, *chain.from_iterable(map(shard.stepping, members))]
             gradients = shard.gradients(names)
             finished = self._gradients.finish(gradients)
             changed = observer.changes(current)
@@ -492,6 +492,8 @@ class ShardMirror:
                 replayable=(prediction.complete and not self._is_wrapped) or not self._resumes_script,
                 attachments=attachments,
             )
+            # It has copies of the gradients that are not contiguous, and a trial may need their memory.
+            del finished
             if self._promised or self._resumes_script:
                 log.offer(pending)
             log.publish()

@@ -37,8 +37,14 @@ _BLOCK_ROWS = 16  # a CPU sums this many rows at the speed of its memory, and mo
 _CHUNK_BYTES = 16384 * ROW_BYTES  # bounds the copy of an unaligned tensor
 _GPU_BATCH_BYTES = 32 << 20  # the largest temporary, unless the budget is smaller
 _CPU_BATCH_BYTES = 1 << 19  # stays in the cache
+_CPU_PACKED_BYTES = 32 << 10  # a CPU sums a larger tensor faster by itself
 _IN_PLACE_BYTES = 1 << 20  # packing a smaller tensor costs a GPU less than a launch
 _MAX_SERIES_BYTES = (1 << 31) - 1  # PyTorch splits a kernel whose offsets need more than 32 bits
+# `cat` lacks kernels for some other dtypes, so their tensors are read as bytes.
+_PACKED_DTYPES = frozenset(
+    {torch.float64, torch.float32, torch.bfloat16, torch.float16, torch.complex64}
+    | {torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool}
+)
 _TRIED_DISTANCES = 12  # a series may skip other tensors of its size, such as the rest of a layer
 
 
@@ -124,7 +130,7 @@ def _batch_bytes(device: torch.device) -> int:
 
 
 class _Batch:
-    """Tensors of one dtype that are packed together, each padded to whole rows.
+    """Tensors of one dtype that are packed together, each padded to whole rows. Add all before the first `add_to`.
 
     Attributes:
         owners: For each tensor, the row of column sums to which it is added.
@@ -196,8 +202,7 @@ class _Block:
         self._count = len(tensors)
         self._batches: list[_Batch] = []
         self._singles: list[tuple[Tensor, int]] = []  # each with its row
-        # `swap_tensors` refuses a tensor that has views, but those of `.data` do not count.
-        tensors = [_flat_view(tensor.data) if tensor.is_contiguous() else tensor for tensor in tensors]
+        tensors = list(map(_simplest_view, tensors))
         large = {position: tensor for position, tensor in enumerate(tensors) if _is_read_in_place(tensor)}
         series = list(_all_series(large))
         self._words = [words for _, words in series]
@@ -208,12 +213,13 @@ class _Block:
         if order != sorted(order):
             self._rows = torch.tensor(order, device="cpu").argsort().pin_memory()
 
+        packed_bytes = batch_bytes // 4 if device.type == "cuda" else _CPU_PACKED_BYTES
         filling: dict[tuple[torch.dtype, bool], _Batch] = {}
         for row, position in enumerate(order):
             tensor = tensors[position]
             if position in large:
                 tensor = tensor[tensor.nbytes // ROW_BYTES * ROW_BYTES // tensor.itemsize :]
-            if tensor.nbytes > batch_bytes // 4 or tensor.itemsize > 8:
+            if tensor.nbytes > packed_bytes or tensor.dtype not in _PACKED_DTYPES:
                 self._singles.append((tensor, row))
             elif tensor.nbytes:
                 kind = tensor.dtype, tensor.is_contiguous()
@@ -242,12 +248,19 @@ def _flat_view(tensor: Tensor) -> Tensor:
     return tensor.as_strided((tensor.numel(),), (1,))
 
 
+def _simplest_view(tensor: Tensor) -> Tensor:
+    """Return a flat view of a contiguous tensor, with a dtype that can be packed, or else the tensor itself."""
+    if not tensor.is_contiguous():
+        return tensor
+    view = _flat_view(tensor.data)  # `swap_tensors` refuses a tensor that has views, but not those of `.data`
+    return view if view.dtype in _PACKED_DTYPES else view.view(torch.uint8)
+
+
 def _is_read_in_place(tensor: Tensor) -> bool:
     return (
         tensor.nbytes >= _IN_PLACE_BYTES
         and tensor.is_cuda
         and tensor.is_contiguous()
-        and tensor.itemsize <= 8
         and tensor.data_ptr() % 8 == tensor.storage_offset() * tensor.itemsize % 8 == 0
         and not (tensor.is_conj() or tensor.is_neg())
     )

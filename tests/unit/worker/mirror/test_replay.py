@@ -8,6 +8,8 @@ from torch import nn, optim
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from keepstep.core.types import Lineage
+from keepstep.worker.mirror import observer, trial
 from keepstep.worker.mirror.gradients import GradientLog
 from keepstep.worker.mirror.rebuild import RebuildError
 from keepstep.worker.mirror.rebuild_plans import read_index
@@ -354,3 +356,15 @@ def test_resumed_script_repeats_an_unreplayable_update_itself(nodes):
     other.update()
     assert state_of(other.shard()) == rank.history[3]
     assert not rebuilt.verify(other.shard())
+
+
+@pytest.mark.parametrize("first_step", [0, 5])
+def test_later_trials_fall_on_the_same_steps_in_a_newer_worker(nodes, monkeypatch, first_step):
+    steps, original = [], trial.choose
+    monkeypatch.setattr(observer, "TRIAL_INTERVAL", 8)
+    monkeypatch.setattr(trial, "choose", lambda *call: steps.append(rank.lineage.step) or original(*call))
+    with Rank(nodes) as rank:
+        rank.check_rebuilds = False
+        rank.lineage = Lineage(step=first_step)
+        rank.start().train(18 - first_step)
+    assert steps == [*range(first_step, first_step + observer.EARLY_TRIALS), 8, 16]

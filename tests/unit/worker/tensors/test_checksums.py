@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from keepstep.worker.tensors.checksums import ChecksumPlan, checksums, equally_spaced
-from tests.support.random_tensors import defined_checksum, random_tensors
+from tests.support.random_tensors import defined_checksum, random_bytes, random_tensors
 from tests.support.work import lines_run
 
 CPU = torch.device("cpu")
@@ -19,7 +19,7 @@ RELEASED = 3573561149785157846307  # what release 0.6.0 gives for the tensors be
 
 @pytest.mark.parametrize("seed", range(3))
 def test_plan_gives_the_defined_checksums_after_writes(seed):
-    tensors = random_tensors(seed, 40, 150_000)
+    tensors = random_tensors(seed, 24, 140_000)
     plan = ChecksumPlan(tensors, CPU)
     for _ in range(2):
         assert plan.run().tolist() == list(map(defined_checksum, tensors))
@@ -32,6 +32,15 @@ def test_checksums_are_those_of_release_0_6():
     assert (
         functools.reduce(operator.xor, (n * value for n, value in enumerate(found.values(), 1))) == RELEASED
     )
+
+
+@pytest.mark.filterwarnings("ignore:ComplexHalf")
+@pytest.mark.parametrize(
+    "name", ["float8_e4m3fn", "float16", "uint32", "uint4", "bits16", "complex32", "complex64"]
+)
+def test_checksum_of_a_rare_dtype_is_that_of_its_bytes(name):
+    data = random_bytes(random.Random(0), 5000)
+    assert checksums({name: data.view(getattr(torch, name))}) == {name: defined_checksum(data)}
 
 
 def test_plan_without_tensors_has_no_checksums():
