@@ -5,19 +5,19 @@ from __future__ import annotations
 import contextlib
 import os
 import traceback
+import weakref
 import zlib
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep.core.events import FingerprintTaken, PriorUpdatesCounted, ReplicaChecked, StateDescribed
-from keepstep.core.replicas.comparison import encode
+from keepstep.core.replicas.comparison import ReplicaEntry, ReplicaKind, Table, encode
 from keepstep.core.replicas.table import LARGE_TABLES, OPTIMIZER, PARAMETERS, PER_RANK
 from keepstep.core.types import StatePart
 from keepstep.transparent.tensors.digests import CallRecorder, named_tensors, report_line
-from keepstep.transparent.tensors.peers import table_of
 from keepstep.transparent.tensors.state import TensorState
 from keepstep.transparent.tensors.storages.layout import (
     OptimizerValues,
@@ -25,6 +25,7 @@ from keepstep.transparent.tensors.storages.layout import (
     StorageLayout,
     StorageRole,
 )
+from keepstep.transparent.tensors.storages.region_checksums import RegionChecksums
 from keepstep.worker.session import timeouts
 from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.state_report import (
@@ -43,6 +44,28 @@ if TYPE_CHECKING:
     from keepstep.worker.session.session import Session
 
 
+class _ComparedShare:
+    """Some regions of a layout, with what every comparison of them needs."""
+
+    def __init__(self, regions: list[Region], labels: dict[str, str]) -> None:
+        self._checksums = RegionChecksums(regions)
+        self._rows = [(region.name, labels[region.name], region.data.numel()) for region in regions]
+
+    def table(self) -> Table:
+        sums = self._checksums.read()
+        return {
+            label: ReplicaEntry(sums[name], size_bytes, ReplicaKind.SYNCHRONIZED)
+            for name, label, size_bytes in self._rows
+        }
+
+
+class _ComparedShares(NamedTuple):
+    """The shares of a layout. A replacement finds its own labels, so all ranks find them again in a new generation."""
+
+    generation: int
+    shares: list[_ComparedShare]
+
+
 class StateReports:
     """What a live rank reports after its updates. An error here only ends the reports."""
 
@@ -55,6 +78,7 @@ class StateReports:
         self.described = False
         self._failed = False
         self._has_counted = False
+        self._shares: weakref.WeakKeyDictionary[StorageLayout, _ComparedShares] = weakref.WeakKeyDictionary()
         self._calls: CallRecorder | None = None
         if max_steps := os.environ.get("KEEPSTEP_FINGERPRINT_CALLS"):
             folder = os.path.join(session.identity.run_dir, "calls")
@@ -120,18 +144,26 @@ class StateReports:
         control, spec = session.checkpoints, session.link.welcome.checkpoints
         may_have_changed = spec is not None and spec.apply_changes and control.start_step > 0
         if may_have_changed and (control.due or step == self._first_step + 1):
-            regions = list(layout.regions)
+            share = _ComparedShare(layout.regions, layout.labels())
         elif step % interval:
             return
         else:
-            share = step // interval % rounds
-            regions = [
-                region for region in layout.regions if zlib.crc32(region.name.encode()) % rounds == share
-            ]
-        labels = layout.labels()
-        table = encode({labels[name]: entry for name, entry in table_of(regions).items()})
+            share = self._shares_of(layout, rounds)[step // interval % rounds]
+        table = encode(share.table())
         lineage = session.machine.lineage.digest
         session.link.send(ReplicaChecked(worker=session.worker, step=step, lineage=lineage, table=table))
+
+    def _shares_of(self, layout: StorageLayout, count: int) -> list[_ComparedShare]:
+        generation = self._session.generation_number
+        known = self._shares.get(layout)
+        if known is None or known.generation != generation:
+            divided: list[list[Region]] = [[] for _ in range(count)]
+            for region in layout.regions:
+                divided[zlib.crc32(region.name.encode()) % count].append(region)
+            labels = layout.labels()
+            shares = [_ComparedShare(regions, labels) for regions in divided]
+            known = self._shares[layout] = _ComparedShares(generation, shares)
+        return known.shares
 
     def _per_rank_part(self) -> StatePart:
         capture = self._tensors.capture

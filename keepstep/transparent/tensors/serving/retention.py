@@ -18,9 +18,10 @@ from keepstep.transparent.tensors.optim.scratch_buffers import ByteRanges
 from keepstep.transparent.tensors.storages import memory, readings
 from keepstep.transparent.tensors.storages.layout import Region, StorageLayout, StorageRole, has_storage
 from keepstep.transparent.tensors.storages.readings import Reading
+from keepstep.transparent.tensors.storages.region_checksums import DeviceChecksums, RegionChecksums
 from keepstep.worker.process.columns import column
 from keepstep.worker.process.heap import instances_of
-from keepstep.worker.tensors.checksums import as_bytes, checksums, device_checksums
+from keepstep.worker.tensors.checksums import as_bytes, checksums
 from keepstep.worker.tensors.tensors import in_memory_order
 
 ALWAYS_COPIED_BYTES = 4 << 20  # copying this much at every step costs under a millisecond
@@ -39,11 +40,12 @@ class _PartialCopy(NamedTuple):
     parts: dict[int, Tensor]
 
 
-class _DeviceChecksums(NamedTuple):
-    """The checksums of one GPU's regions, which stay there until a recovery needs them."""
+class _PlannedChecksums(NamedTuple):
+    """The checksums of a layout's regions on GPUs, other than those that are `partial`."""
 
-    names: list[str]
-    values: Tensor
+    layout: StorageLayout
+    partial: set[str]
+    checksums: RegionChecksums
 
 
 def _whole(copy: Tensor | _PartialCopy) -> Tensor:
@@ -85,7 +87,10 @@ class Retention:
         self._saves: dict[str, tuple[int, int]] = {}
         self._updates = 0
         self.takes_checksums = True
-        self._checksums: list[_DeviceChecksums] | None = None
+        self._checksums: list[DeviceChecksums] | None = (
+            None  # they stay on the GPUs until a recovery needs them
+        )
+        self._planned_checksums: _PlannedChecksums | None = None
         self._plan: tuple[StorageLayout, int, set[str], list[Region]] | None = None
         self._sums: dict[Region, int] = {}
         self._full_checks_due, self._full_checks_left = 0, _MAX_FULL_CHECKS
@@ -101,6 +106,7 @@ class Retention:
         self.layout, self._copies, self._saved, self._sums, self._probe = None, {}, {}, {}, None
         if not keep_layout:
             self._plan = None
+            self._planned_checksums = None
 
     def retain(self, layout: StorageLayout) -> None:
         """Call right after an update."""
@@ -112,7 +118,10 @@ class Retention:
         if self.scratch:
             self._copy_scratch_regions(layout)
         self._samples = layout.sample()
-        self._checksums = self._start_checksums(layout) if self.takes_checksums else None
+        if self.takes_checksums:
+            self._checksums = self._start_checksums(layout)
+        else:
+            self._checksums = self._planned_checksums = None
         self._sums, self._probe = {}, None
         if len(self._copies) == len(layout.regions):
             return
@@ -123,19 +132,17 @@ class Retention:
             self._sums = dict(zip(watched, memory.sums_of([one.data for one in watched]), strict=True))
         self._start_probe(layout)
 
-    def _start_checksums(self, layout: StorageLayout) -> list[_DeviceChecksums] | None:
+    def _start_checksums(self, layout: StorageLayout) -> list[DeviceChecksums] | None:
         """Queue the checksums of the regions on GPUs, or return None if there is no room for that."""
-        by_device: dict[torch.device, dict[str, Tensor]] = {}
-        for region in layout.regions:
-            # A partial copy has another checksum, and no collective can write to it.
-            is_partial = region.name in self.scratch and region.name in self._copies
-            if region.data.is_cuda and region.data.nbytes and not is_partial:
-                by_device.setdefault(region.data.device, {})[region.name] = region.data
+        # A partial copy has another checksum, and no collective can write to it.
+        partial = self.scratch.keys() & self._copies.keys()
+        planned = self._planned_checksums
+        if planned is None or planned.layout is not layout or planned.partial != partial:
+            regions = [region for region in layout.regions if region.data.is_cuda and region.data.nbytes]
+            whole = RegionChecksums(region for region in regions if region.name not in partial)
+            planned = self._planned_checksums = _PlannedChecksums(layout, partial, whole)
         try:
-            return [
-                _DeviceChecksums(list(regions), device_checksums(regions.values(), len(regions), device))
-                for device, regions in by_device.items()
-            ]
+            return planned.checksums.start()
         except torch.OutOfMemoryError:
             return None
 
