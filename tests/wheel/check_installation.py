@@ -71,8 +71,7 @@ def test_quick_start_survives_a_kill(
         output, _ = job.communicate(timeout=TIMEOUT_S)
     assert job.returncode == 0, output
     [shown] = last_losses(output)  # the console shows only rank 0
-    replacement_log = installed.run("keepstep logs quick --rank 1")
-    [replaced] = last_losses(replacement_log)
+    [replaced] = last_losses(installed.run("keepstep logs quick --rank 1"))
     assert sorted([shown, replaced]) == torchrun_losses
     [incident] = json.loads(installed.run("keepstep incidents --run quick --json"))
     assert (incident["resolution"], incident["steps_lost"]) == ("rebuilt", 0)
@@ -82,7 +81,8 @@ def test_quick_start_survives_a_kill(
 
     is_compiled = not environment.endswith("without_compiler")
     assert ("/fast_checks." in mapped_files) == is_compiled
-    assert f"{'also' if is_compiled else 'but not'} in the C library" in replacement_log
+    spare_log = (installed.folder / "quick/logs/worker-2.stderr").read_text()
+    assert f"{'also' if is_compiled else 'but not'} in the C library" in spare_log
     assert [" ".join(output.split()).count(loss) for loss in LOSSES] == [0 if is_compiled else 1] * 2, output
 
 
