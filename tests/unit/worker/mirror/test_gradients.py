@@ -76,3 +76,12 @@ def test_log_keeps_no_gradient_alive(sent):
         parameter.grad = None
     gc.collect()
     assert not any(storage() for storage in storages)
+
+
+def test_tensors_are_cut_where_a_gpu_can_use_vector_loads():
+    groups = SentGradients([torch.zeros(1001), torch.zeros(999, dtype=torch.bfloat16)]).layout.groups
+    starts = [
+        (piece.start * (4 if piece.name.endswith("[0]") else 2)) for pieces in groups for piece in pieces
+    ]
+    assert len(groups) == 6
+    assert not any(start % 16 for start in starts)
