@@ -125,8 +125,8 @@ class LoopFileThread(FileThread):
 
     _caller_waits = False
 
-    def run(self, function: Callable[[], object], size_bytes: int = 0) -> bool:
-        is_queued = super().run(function, size_bytes)
+    def run(self, function: Callable[[], object], size_bytes: int = 0, *, waits: bool = True) -> bool:
+        is_queued = super().run(function, size_bytes, waits=waits)
         if not is_queued:
             logging.getLogger(__name__).warning("%s drops a call: its storage does not respond", self._name)
         return is_queued

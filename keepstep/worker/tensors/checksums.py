@@ -22,7 +22,7 @@ import itertools
 import random
 import struct
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
@@ -86,13 +86,8 @@ def zero_padding(like: Tensor, size_bytes: int) -> Tensor:
     return _zeros(like.device, like.dtype, size_bytes)
 
 
-def device_checksums(tensors: Iterable[Tensor], count: int, device: torch.device) -> Tensor:
-    """Return the checksums of `count` plain tensors on `device`, as a tensor there. The host does not wait."""
-    return ChecksumPlan(list(itertools.islice(tensors, count)), device).run()
-
-
 class ChecksumPlan:
-    """Repeats `device_checksums` for the same tensors, without Python work for each of them.
+    """Takes the checksums of the same plain tensors repeatedly, without Python work for each of them.
 
     It keeps the tensors alive, and allocates nothing on their device between its runs. It follows a storage that has
     moved. Its owner must drop it once a tensor has another storage, dtype, shape or strides.
@@ -105,7 +100,7 @@ class ChecksumPlan:
         self._blocks: dict[int, list[_Block]] = {}  # by the size of a temporary, which varies within a step
 
     def run(self) -> Tensor:
-        """Return the checksums as of now. Raises RuntimeError if a tensor's storage has been freed."""
+        """Queue the checksums as of now, as a tensor on the device. Raises RuntimeError if a storage has been freed."""
         if (addresses := list(map(Tensor.data_ptr, self._tensors))) != self._addresses:
             self._addresses = addresses
             self._blocks = {}

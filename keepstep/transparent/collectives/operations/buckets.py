@@ -16,7 +16,7 @@ from keepstep.worker.tensors.checksums import as_bytes
 def _word_sum(data: Tensor) -> Tensor:
     """Sum the 64-bit words of aligned bytes, in any order.
 
-    It runs for each bucket of each step. Unlike `device_checksums`, it takes one kernel and no memory, unless the size is odd.
+    It runs for each bucket of each step. Unlike a `ChecksumPlan`, it takes one kernel and no memory, unless the size is odd.
     """
     whole_bytes = data.numel() // 8 * 8
     if whole_bytes == data.numel():

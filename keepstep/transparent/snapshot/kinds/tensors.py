@@ -179,7 +179,7 @@ class _DistributedLeafGuard(_LeafGuard):
     """The guard of DTensors. Their nodes have the attributes themselves, and refer to their local tensors."""
 
     def _describe_attributes(self, tensors: list[Any], held: list[Any]) -> object:
-        attributes = list(map(vars, tensors))
+        attributes: list[Any] = list(map(vars, tensors))
         items = chain.from_iterable(chain.from_iterable(map(dict.items, attributes)))
         referents = [*attributes, *items, *column(tensors, "_local_tensor"), *gc.get_referents(*tensors)]
         held.append(referents)

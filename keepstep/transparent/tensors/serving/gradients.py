@@ -296,7 +296,7 @@ class Gradients:
     def unused(self) -> list[Tensor]:
         """Return the watched gradients that are alive. This needs no lock."""
         unrecorded = self._unrecorded
-        found = [] if unrecorded is None else list(map(operator.call, unrecorded.references))
+        found: list[Any] = [] if unrecorded is None else list(map(operator.call, unrecorded.references))
         found += map(_Gradient.unused, list(self._watched.values()))
         return where(found, are_present(found))
 
