@@ -43,7 +43,7 @@ TORCH_UNIT_TESTS := tests/unit/worker/groups/test_gloo.py::test_gloo_behaves_as_
 	tests/unit/transparent/collectives/test_interface.py \
 	tests/unit/model_aware/parallel/test_resets.py tests/unit/model_aware/parallel/test_pipelines.py \
 	tests/unit/transparent/loaders/test_workers.py::test_batches_continue_exactly tests/unit/worker/tensors/test_guard.py \
-	tests/unit/transparent/snapshot/test_views.py::TestUnknownOwners
+	tests/unit/transparent/snapshot/test_views.py::TestUnknownOwners tests/unit/worker/tensors/test_version_counters.py
 # The tests that run again with the Python versions of the extension's functions. The sandbox uses none of those.
 WITHOUT_EXTENSION_TESTS := tests/unit/transparent --ignore tests/unit/transparent/sandbox \
 	tests/unit/worker/tensors tests/unit/worker/mirror tests/transparent/test_generated.py tests/compat/test_checkpoints.py \
@@ -330,7 +330,8 @@ test-python-%: python-%
 	  tests/environments/check_interpreter.py tests/unit/agent/workers/test_process.py \
 	  tests/unit/transparent/startup/test_bootstrap.py tests/unit/transparent/process/test_cpython.py tests/unit/transparent/changes \
 	  tests/unit/transparent/process/test_clocks.py tests/unit/transparent/snapshot/test_histories.py tests/unit/patching/test_builtin_functions.py \
-	  tests/unit/transparent/snapshot/test_thread_effects.py \
+	  tests/unit/transparent/snapshot/test_thread_effects.py tests/unit/worker/process/test_fast_checks.py \
+	  tests/unit/transparent/snapshot/test_random_heaps.py tests/unit/transparent/tensors/test_quiet_steps.py \
 	  $(foreach script,language files interpreter threads,'$(RESTORE_TEST)[$(script).py-$*]') \
 	  'tests/unit/transparent/snapshot/test_types.py::test_standard_types_are_restored_on_every_version[$*]'
 
