@@ -16,6 +16,7 @@ import psutil
 
 PUBLISHED = Path(__file__).with_name("published.json")  # benchmark -> Budget.name -> value
 QUICK_S = 50.0  # time limit of a quick run
+LONGER_QUICK_S = {"step_cost": 150.0}  # it starts ten jobs
 FINISH_RATIO = 1.10  # maximum run time with faults, relative to plain DDP without
 FASTER = {"torchft": 4, "torchrun": 20}  # minimum recovery speed-up
 
@@ -94,9 +95,8 @@ BUDGETS = {
     ),
     "transparent": (
         Budget("step_ratio", 1.05, "Transparent mode: step time relative to torchrun", RATIO, tolerance=1.1),
-        Budget("short_step_ratio", 1.15, "Transparent mode: time of short steps relative to torchrun", RATIO, tolerance=1.1),
-        Budget("commit_cpu_ddp", 0.16, "Transparent mode: CPU time at the commit point, relative to the script's; DDP", RATIO, tolerance=1.2),
-        Budget("commit_cpu_fsdp", 0.21, "Transparent mode: CPU time at the commit point, relative to the script's; FSDP2", RATIO, tolerance=1.2),
+        Budget("commit_cpu_ddp", 0.09, "Transparent mode: CPU time at the commit point, relative to the script's; DDP", RATIO, tolerance=1.2),
+        Budget("commit_cpu_fsdp", 0.16, "Transparent mode: CPU time at the commit point, relative to the script's; FSDP2", RATIO, tolerance=1.2),
         Budget("commit_cpu_lora", 0.16, "Transparent mode: CPU time at the commit point, relative to the script's; LoRA", RATIO, tolerance=1.2),
         Budget("history_step_ratio", 1.2, "Transparent mode: a step's CPU time with a history of 100,000 dicts, relative to none", RATIO, tolerance=1.2),
         Budget("drill_cpu_ratio", 0.8, "A drill's CPU time, relative to the imports", RATIO, tolerance=1.5),
@@ -106,6 +106,14 @@ BUDGETS = {
         Budget("trainer_recovery_steps", 3.5, "Transparent mode: a Trainer recovery, in steps", "{:.2f}", tolerance=1.5),
         Budget("recovery_over_start", 1.1, "Transparent mode: the slowest recovery of FSDP2, relative to its first start", RATIO, tolerance=1.5),
         Budget("late_recovery_s", 1.5, "Transparent mode: recovery after step 1,010, relative to step 110", RATIO, of="early_recovery_s", tolerance=1.5),
+    ),
+    "step_cost": (
+        Budget("vision_added", 0.06, "Time added to a vision model's step of 0.1 s, modelled", SHARE, tolerance=1.5),
+        Budget("llama_ddp_added", 0.01, "Time added to a Llama's DDP step of 1 s, modelled", SHARE, tolerance=1.5),
+        Budget("fsdp_7b_added", 0.02, "Time added to a 7B FSDP2 step of 1 s, modelled", SHARE, tolerance=1.5),
+        Budget("shard_checks_ms", 5, "Host time of a 7B shard's checksums and comparisons per step", "{:.1f} ms"),
+        Budget("full_collections_ratio", 1.2, "Full garbage collections, relative to torchrun", "{:.2f}", tolerance=1.5),
+        Budget("status_error", 0.2, "Difference between the overhead in `keepstep status` and the modelled one", "{:.0%}", tolerance=3),
     ),
     "sharded": (
         Budget("step_ratio", 1.10, "Step time with mirrors, relative to plain FSDP2", RATIO, tolerance=1.1),
@@ -201,10 +209,14 @@ REQUIRED_FIGURES = {
     "overhead": ("ratio_0p8m", "ratio_16m"),
     "replica_check": ("check_share_0p8m", "check_share_16m"),
     "transparent": (
-        *("step_ratio", "short_step_ratio", "recovery_speedup", "late_recovery_s", "sharded_recovery_ratio"),
+        *("step_ratio", "recovery_speedup", "late_recovery_s", "sharded_recovery_ratio"),
         *("snapshot_ms", "snapshot_10x_ms", "snapshot_deep_ms", "snapshot_history_ms"),
         *("drill_cpu_ratio", "history_step_ratio", "trainer_recovery_steps", "recovery_over_start"),
-        *("commit_cpu_ddp", "commit_cpu_fsdp", "commit_cpu_lora", "medium_step_ratio", "long_step_ratio"),
+        *("commit_cpu_ddp", "commit_cpu_fsdp", "commit_cpu_lora"),
+    ),
+    "step_cost": (
+        *("vision_added", "llama_ddp_added", "fsdp_7b_added", "shard_checks_ms", "full_collections_ratio"),
+        *("status_error", "planted_stall_added", "torchrun_noise"),
     ),
     "sharded": (
         *("runs", "identical_runs", "committed_steps_lost"),
@@ -293,5 +305,5 @@ def enforce(benchmark: str, figures: Mapping[str, float], *, quick: bool, partia
     for failure in failures:
         print(f"{failure} (not enforced in a quick run)")
     took_s = time.time() - psutil.Process().create_time()
-    if quick and took_s > QUICK_S:
-        print(f"too slow for a quick run: {took_s:.0f} s, at most {QUICK_S:.0f}")
+    if quick and took_s > (limit_s := LONGER_QUICK_S.get(benchmark, QUICK_S)):
+        print(f"too slow for a quick run: {took_s:.0f} s, at most {limit_s:.0f}")

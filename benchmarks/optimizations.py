@@ -132,7 +132,7 @@ def first_drills(is_on: bool) -> Figures:
     after_s: list[float] = []
     with (
         tempfile.TemporaryDirectory() as folder,
-        stepped_job(Path(folder, "job"), launcher("priorities", is_on), ("1", "1"), script) as job,
+        stepped_job(Path(folder, "job"), launcher("priorities", is_on), (), script) as job,
     ):
         job.advance()
         segment_dir = Path(psutil.Process(job.reports[0]["pid"]).environ()["KEEPSTEP_PAGE"]).parent

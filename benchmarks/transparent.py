@@ -15,7 +15,7 @@ import statistics
 import sys
 import tempfile
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
@@ -26,29 +26,13 @@ from benchmarks.support.drill_cpu import drill_cpu
 from benchmarks.support.history_cpu import history_cpu
 from benchmarks.support.recovery_points import recovery_points
 from benchmarks.support.sharded_recovery import sharded_recovery
-from benchmarks.support.stepped_job import KEEPSTEP, SCRIPT, TORCHRUN, SteppedJob, stepped_job
+from benchmarks.support.stepped_job import KEEPSTEP, TORCHRUN, SteppedJob, stepped_job
 
 SAVE_STEPS = 20
 MAX_STEPS_UNTIL_VERIFIED = 200
 DRILL_PAUSE_S = 3.0  # a drill yields to the ranks, which use both cores
 SPARE_TIMEOUT_S = 300.0
 KILLS = 3
-
-
-@dataclass(frozen=True, slots=True)
-class StepLength:
-    """A row of the table by step time. The GPT gets `batches` times its usual batch, and `turn_steps` per turn."""
-
-    name: str
-    batches: int
-    turn_steps: int
-
-
-STEP_LENGTHS = (
-    StepLength("short", batches=1, turn_steps=5),
-    StepLength("medium", batches=4, turn_steps=2),
-    StepLength("long", batches=16, turn_steps=1),
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +45,6 @@ class Size:
     rows: int
     settled: int
     timed: int
-    short_turns: int
     late: int
     tiny: bool
     drills: bool
@@ -74,8 +57,8 @@ class Size:
         return ["--rows", str(self.rows * scale), *(["--tiny"] if tiny or self.tiny else [])]
 
 
-FULL = Size(rows=50_000, settled=10, timed=16, short_turns=30, late=1010, tiny=False, drills=True)
-QUICK = Size(rows=2_000, settled=10, timed=10, short_turns=2, late=0, tiny=True, drills=False)
+FULL = Size(rows=50_000, settled=10, timed=16, late=1010, tiny=False, drills=True)
+QUICK = Size(rows=2_000, settled=10, timed=10, late=0, tiny=True, drills=False)
 
 
 def wait_for_spare(job: SteppedJob) -> None:
@@ -174,25 +157,6 @@ def variant_snapshot_ms(folder: Path, size: Size, arguments: list[str]) -> float
     return statistics.mean(times_ms)
 
 
-def gpt_steps(folder: Path, size: Size, length: StepLength) -> dict[str, float]:
-    """Time the steps of a small GPT under both launchers."""
-    print(f"timing {length.name} steps", flush=True)
-    script = SCRIPT.with_name("short_step_job.py")
-    arguments = [str(length.turn_steps), str(length.batches)]
-    with (
-        stepped_job(folder / f"{length.name}-torchrun", TORCHRUN, arguments, script) as plain,
-        stepped_job(folder / f"{length.name}-keepstep", size.launcher, arguments, script) as protected,
-    ):
-        settle(protected, replace(size, settled=size.settled // length.turn_steps))
-        plain.advance_to(protected.step)
-        turns_s = [(plain.advance(), protected.advance()) for _ in range(size.short_turns)]
-    plain_s, protected_s = map(statistics.mean, zip(*turns_s, strict=True))
-    return {
-        f"{length.name}_step_s": plain_s / length.turn_steps,
-        f"{length.name}_step_ratio": protected_s / plain_s,
-    }
-
-
 def early_and_late(folder: Path, size: Size) -> dict[str, float]:
     """Time two recoveries of one job. A small model reaches a late step quickly, and hides no growth."""
     print(f"killing rank 1 of a small model after steps 110 and {size.late}", flush=True)
@@ -218,7 +182,6 @@ def main(options: Options, only: str | None) -> None:
     # Otherwise torchrun's restarted ranks may read their predecessors' gloo addresses from its store.
     os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
     size = QUICK if options.quick else FULL
-    lengths = STEP_LENGTHS[:1] if options.quick else STEP_LENGTHS
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         if only is not None:
@@ -233,8 +196,6 @@ def main(options: Options, only: str | None) -> None:
             ("snapshot_history_ms", [*size.arguments(), "--history", "10000"]),
         ):
             figures[figure] = variant_snapshot_ms(folder / figure, size, arguments)
-        for length in lengths:
-            figures |= gpt_steps(folder, size, length)
         if not options.quick:
             figures |= commit_cpu(folder) | drill_cpu(folder) | history_cpu(folder)
             figures |= trainer_recovery(folder, quick=False) | recovery_points(folder, quick=False)
@@ -242,8 +203,6 @@ def main(options: Options, only: str | None) -> None:
         if size.late:
             figures |= early_and_late(folder, size)
     print(table(("figure", "value"), list(figures.items())))
-    rows = [(figures[f"{length.name}_step_s"], figures[f"{length.name}_step_ratio"]) for length in lengths]
-    print(table(("step time under torchrun, s", "relative to that"), rows))
     write_results(options, figures, packages=("transformers",))
 
 

@@ -39,7 +39,7 @@ def start(main: Callable[[Options], None], description: str | None) -> None:
 def parse_options(description: str | None, argv: Sequence[str] | None = None) -> Options:
     """Read --quick and --json; the first line of `description` is the help text."""
     parser = argparse.ArgumentParser(description=(description or "").partition("\n")[0])
-    parser.add_argument("--quick", action="store_true", help="run fewer repeats and finish within 50 s")
+    parser.add_argument("--quick", action="store_true", help="run fewer repeats")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures to this file")
     parsed = parser.parse_args(argv)
     return Options(parsed.quick, parsed.json, Path(parser.prog).stem)
@@ -110,15 +110,18 @@ def write_results(
     figures: Mapping[str, float],
     seeds: Mapping[str, int] | None = None,
     packages: Sequence[str] = (),
+    *,
+    partial: bool = False,
 ) -> None:
     """Write the figures, seeds and versions to the --json file, if any, then check the budgets.
 
-    Raises SystemExit if a figure of a full run is incorrect, has regressed or is missing.
+    Raises SystemExit if a figure of a full run is incorrect, has regressed or is missing. None is required if
+    the run was `partial`.
     """
     if options.json is not None:
         body = {"figures": dict(figures), "seeds": dict(seeds or {}), "versions": versions(*packages)}
         options.json.write_text(json.dumps(body, indent=2, sort_keys=True) + "\n")
-    budgets.enforce(options.benchmark, figures, quick=options.quick)
+    budgets.enforce(options.benchmark, figures, quick=options.quick, partial=partial)
 
 
 def _cell(value: Any) -> str:

@@ -18,7 +18,6 @@ from benchmarks.support.stepped_job import KEEPSTEP, SCRIPT, STEP_TIMEOUT_S, ste
 
 PAUSE_S = 2.0  # between steps, because a drill yields to the ranks
 IMPORT_REPEATS = 3
-JOB_ARGUMENTS = ("1", "1")  # one step per turn, and one batch per step
 # As in a worker, the garbage collector is paused during the imports.
 IMPORTS = (
     "import gc, os, time; gc.disable(); import torch, keepstep.transparent.hooks; "
@@ -30,7 +29,7 @@ PASSED = re.compile(r"\[drill, ([\d.]+) s of CPU\]: passed")
 def drill_cpu(folder: Path) -> dict[str, float]:
     """Return the CPU time of a drill that passes, that of the imports, and their ratio."""
     print("timing a drill", flush=True)
-    with stepped_job(folder / "drill", KEEPSTEP, JOB_ARGUMENTS, SCRIPT.with_name("short_step_job.py")) as job:
+    with stepped_job(folder / "drill", KEEPSTEP, (), SCRIPT.with_name("short_step_job.py")) as job:
         log = job.folder / "run/logs/drill.log"
         deadline_s = time.monotonic() + STEP_TIMEOUT_S
         while not (passed := log.exists() and PASSED.search(log.read_text(errors="replace"))):

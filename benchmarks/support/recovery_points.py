@@ -10,14 +10,13 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from unittest import mock
 
-from benchmarks.support.common import ROOT
+from benchmarks.support.on_stub import run_on_stub
 from benchmarks.support.sharded_recovery import SCRIPT, SETTLE_TIMEOUT_S
 from benchmarks.support.stepped_job import KEEPSTEP, SteppedJob, stepped_job
 from keepstep.core.faults import marker_name
@@ -38,16 +37,8 @@ POINTS = (*SCRIPT_POINTS, *INJECTED_POINTS)
 
 def recovery_points(folder: Path, *, quick: bool) -> dict[str, float]:
     """Return the first start, the slowest recovery and their ratio. A quick run has only the point "capture"."""
-    venv = Path(os.environ.get("CUDA_VENV") or ROOT / "build/venv-cuda").absolute()
-    if not (venv / ".installed").exists():
-        make = ["make", "-sC", str(ROOT), "venv-cuda", f"CUDA_VENV={venv}", f"PYTHON={sys.executable}"]
-        subprocess.run(make, check=True)
-    environment = os.environ | {"PYTHONPATH": str(ROOT)}
-    for name in ("CUDA_VISIBLE_DEVICES", "PYTHONDONTWRITEBYTECODE"):
-        environment.pop(name, None)
     result = folder / "points.json"
-    command = [str(venv / "bin/python"), "-m", "tests.cuda.stub", "-m", __name__, str(result)]
-    subprocess.run([*command, *(["capture"] if quick else POINTS)], check=True, env=environment)
+    run_on_stub(__name__, str(result), *(["capture"] if quick else POINTS))
     return dict(json.loads(result.read_text()))
 
 

@@ -21,6 +21,7 @@ RANKS = 2
 STEP_TIMEOUT_S = 600.0
 STOP_TIMEOUT_S = 60.0
 QUIET_CPU_S = 0.2
+MAX_REPORT_BYTES = 1 << 16
 PAUSE_S = 2.0  # for the other rank to reach the point at which it needs a paused one
 TORCHRUN = ("torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--max-restarts", "1")
 KEEPSTEP = ("keepstep", "run", "--log-dir", "run", "--spares", "1")
@@ -51,7 +52,7 @@ class SteppedJob:
         self.step, self.reports = self.step + 1, {}
         while len(self.reports) < RANKS:
             connection = self._accept(began_s + STEP_TIMEOUT_S)
-            report = json.loads(connection.recv(4096))
+            report = json.loads(connection.recv(MAX_REPORT_BYTES))
             if report.get("is_paused"):
                 if report["step"] not in self.killed_s:
                     time.sleep(PAUSE_S)

@@ -10,7 +10,7 @@ import sys
 ANSWER_TIMEOUT_S = 1800.0
 
 
-def end_turn(address: str, **report: float) -> None:
+def end_turn(address: str, **report: object) -> None:
     """Send `report`, which has `rank` and `step`, and wait until the benchmark lets this rank continue."""
     sandbox = sys.modules.get("keepstep.transparent.sandbox")
     if sandbox is not None and sandbox.active():

@@ -1,0 +1,274 @@
+"""Counts and times a mirror's work for one of eight FSDP2 shards of a 7B Llama. Part of step_cost.py, on the CUDA stub.
+
+`python -m benchmarks.workloads.mirrored_shard STEPS FILE` writes the figures to a JSON file. The mirror is the real
+one, and the tensors have their real sizes, which decide its path. Kernels are skipped, and what it sends is discarded.
+"""
+
+from __future__ import annotations
+
+import collections
+import functools
+import json
+import statistics
+import sys
+import threading
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, cast
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor, Shard
+from torch.testing._internal.distributed.fake_pg import FakeStore
+
+from benchmarks.support.kernel_costs import LAUNCH_S, KernelCost
+from benchmarks.support.kernel_queue import BACKWARD_SHARE, FORWARD_SHARE, Launch, drained_s
+from benchmarks.support.skipped_kernels import SkippedKernels
+from benchmarks.workloads.host_clock import HostClock
+from keepstep.core.types import Attempt, Lineage
+from keepstep.transparent.tensors.division import shard_of
+from keepstep.worker.mirror.fingerprints import Fingerprinter, PendingFingerprints
+from keepstep.worker.mirror.gradients import GradientLog
+from keepstep.worker.mirror.mirror import ShardMirror
+from keepstep.worker.mirror.shard.codec import CODEC
+from keepstep.worker.mirror.transport.bodies import Body
+from keepstep.worker.mirror.transport.client import MirrorClient
+from keepstep.worker.mirror.transport.delay import MirrorTraffic
+from keepstep.worker.tensors.device_budget import budget_of
+
+RANKS = 8
+LAYERS = 32
+WIDTH = 4096
+INNER = 11008
+VOCABULARY = 32000
+LAYER_SHAPES = [(WIDTH, WIDTH)] * 4 + [(INNER, WIDTH)] * 2 + [(WIDTH, INNER)] + [(WIDTH,)] * 2
+ROOT_SHAPES = [(VOCABULARY, WIDTH), (WIDTH,), (VOCABULARY, WIDTH)]
+COMPUTE_S = 1.0  # of forward and backward
+WARM_UP_STEPS = 6  # the mirror tries its replay in the first updates, and learns when gradients are final
+CHECKS = ((Fingerprinter, "take"), (PendingFingerprints, "read"), (GradientLog, "finish"))
+
+
+class DiscardingAgent:
+    """Stands for both `MirrorClient` and `MirrorWriter`, and acknowledges every entry at once."""
+
+    failure = ""
+    reason = ""
+    peak_bytes = 0
+    shares_memory = True
+
+    def __init__(self) -> None:
+        self.entries: dict[str, object] = {}
+        self.traffic = MirrorTraffic()
+        self.sent_bytes = 0
+        self._ticket = 0
+
+    def writer(self, *_: object) -> DiscardingAgent:
+        return self
+
+    def warn(self, text: str) -> None:
+        raise SystemExit(f"the mirror has warned: {text}")
+
+    def put(self, *_: object, **__: object) -> int:
+        self._ticket += 1
+        return self._ticket
+
+    def add(self, key: str, body: Body, *, step: int) -> int:
+        self.sent_bytes += body.size_bytes
+        return self.put()
+
+    def done(self, ticket: int) -> bool:
+        return True
+
+    def wait(self, *_: object) -> bool:
+        return True
+
+    def wake(self) -> None:
+        pass
+
+    def close(self, reason: str = "") -> None:
+        pass
+
+
+@dataclass(slots=True)
+class StepCounts:
+    """One step on the training thread. Only the mirror's calls advance the host's time.
+
+    Attributes:
+        script_s: The GPU's time for the script's own kernels.
+        totals: The figures of the whole mirror, and of its checks.
+    """
+
+    launches: list[Launch] = field(default_factory=list)
+    script_s: float = 0.0
+    totals: collections.defaultdict[str, float] = field(
+        default_factory=lambda: collections.defaultdict(float)
+    )
+
+
+class MirrorMeter:
+    """Charges the training thread's time and kernels to the parts of the mirror that are running."""
+
+    def __init__(self) -> None:
+        self.step = StepCounts()
+        self._clock = HostClock()
+        self._open: list[str] = []
+        self._since_s = 0.0
+        self._kernels = SkippedKernels(self._clock, self._on_launch)
+        ShardMirror._guarded = self._charging("mirror", ShardMirror._guarded)  # type: ignore[method-assign]
+        for owner, name in CHECKS:
+            setattr(owner, name, self._charging("checks", getattr(owner, name)))
+
+    def launch_for_script(self, kernel_s: float, *, is_awaited: bool = False) -> None:
+        self.step.script_s += kernel_s
+        self.step.launches.append(Launch(self.step.totals["mirror_ms"] / 1000, kernel_s, is_awaited))
+
+    def _charging(self, part: str, function: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            if part in self._open or threading.current_thread() is not threading.main_thread():
+                return function(*args, **kwargs)
+            self._charge()
+            self._open.append(part)
+            try:
+                return function(*args, **kwargs)
+            finally:
+                self._charge()
+                self._open.pop()
+
+        return call
+
+    def _charge(self, extra_s: float = 0.0) -> None:
+        now_s = self._clock.cpu_s()
+        for part in self._open:
+            self.step.totals[f"{part}_ms"] += 1000 * (now_s - self._since_s + extra_s)
+        self._since_s = now_s
+
+    def _on_launch(self, cost: KernelCost, is_awaited: bool) -> None:
+        if not self._open:
+            self.launch_for_script(cost.device_s, is_awaited=is_awaited)
+            return
+        self._charge(extra_s=LAUNCH_S * max(0, cost.launches - 1))
+        totals = self.step.totals
+        self.step.launches.append(Launch(totals["mirror_ms"] / 1000, cost.device_s, is_awaited))
+        for part in self._open:
+            totals[f"{part}_kernels"] += cost.launches
+            totals[f"{part}_waits"] += is_awaited
+            totals[f"{part}_gb"] += cost.moved_bytes / 1e9
+            totals[f"{part}_device_ms"] += 1000 * cost.device_s
+        self._since_s = self._clock.cpu_s()
+
+
+class ShardedRank:
+    """A training loop that calls its mirror as transparent mode does, or else as model-aware mode does."""
+
+    def __init__(self, meter: MirrorMeter, *, is_transparent: bool) -> None:
+        self._meter = meter
+        self._mesh = dist.init_device_mesh("cuda", (RANKS,))
+        self._modules = [
+            [nn.Parameter(self._sharded(torch.empty(_local(shape), device="cuda"))) for shape in shapes]
+            for shapes in (ROOT_SHAPES, *[LAYER_SHAPES] * LAYERS)
+        ]
+        self._parameters = [parameter for module in self._modules for parameter in module]
+        self._optimizer = torch.optim.AdamW(self._parameters, fused=True)
+        self._is_transparent = is_transparent
+        self._lineage = Lineage()
+        self.agent = DiscardingAgent()
+        self.mirror = ShardMirror(
+            cast(MirrorClient, self.agent),
+            lambda: shard_of({"optimizer": self._optimizer}),
+            CODEC,
+            collectives=lambda: 0,
+            on_change=lambda _: None,
+            resumes_script=is_transparent,
+        )
+        self.mirror.assign("node", 0, 0)
+        self.mirror.begin_step(self._lineage)
+
+    @property
+    def gradient_bytes(self) -> int:
+        return sum(parameter.nbytes for parameter in self._parameters) // RANKS
+
+    def train(self) -> StepCounts:
+        """Run from the end of one backward pass to the end of the next, where the script reads its loss."""
+        step = self._meter.step = StepCounts()
+        self._update()
+        self._meter.launch_for_script(FORWARD_SHARE * COMPUTE_S)
+        self.backward()
+        self._meter.launch_for_script(0.0, is_awaited=True)
+        return step
+
+    def backward(self) -> None:
+        """Like FSDP2, make each module's gradients views of one new buffer, and call the parameters' hooks."""
+        for module in reversed(self._modules):
+            self._meter.launch_for_script(BACKWARD_SHARE * COMPUTE_S / len(self._modules))
+            shapes = [_local(parameter.shape) for parameter in module]
+            sizes = [shape.numel() for shape in shapes]
+            pieces = torch.empty(sum(sizes), device="cuda").split(sizes)
+            for parameter, piece, shape in zip(module, pieces, shapes, strict=True):
+                parameter.grad = self._sharded(piece.view(shape))
+                for hook in (parameter._post_accumulate_grad_hooks or {}).values():
+                    hook(parameter)
+
+    def _update(self) -> None:
+        budget_of(torch.device("cuda", 0)).step_ended()
+        self._lineage = self._lineage.extend(Attempt(generation=0, step=self._lineage.step))
+        if self._is_transparent:
+            self.mirror.remove_hooks()
+        if not self.mirror.log_update(self._lineage, self._optimizer):
+            raise SystemExit(f"the mirror does not cover the rank: {self.mirror.coverage}")
+        self._optimizer.step()
+        if not self._is_transparent:
+            self._optimizer.zero_grad()
+        self.mirror.begin_step(self._lineage)
+        self._optimizer.zero_grad()
+
+    def _sharded(self, local: Tensor) -> DTensor:
+        return DTensor.from_local(local, self._mesh, [Shard(0)])
+
+
+def _local(shape: Iterable[int]) -> torch.Size:
+    rows, *others = shape
+    return torch.Size([rows // RANKS, *others])
+
+
+def shard_figures(meter: MirrorMeter, steps: int, *, is_transparent: bool) -> dict[str, float]:
+    """Return the means per step. `lost_ms` is the time that the mirror adds to a step on the queue."""
+    rank = ShardedRank(meter, is_transparent=is_transparent)
+    rank.backward()
+    for _ in range(WARM_UP_STEPS):
+        rank.train()
+    rank.agent.sent_bytes = 0
+    counts = [rank.train() for _ in range(steps)]
+    # These would mean that the skipped kernels have led the mirror off the path of a healthy job.
+    if rank.mirror.has_full_snapshots or rank.agent.sent_bytes > 2 * steps * rank.gradient_bytes:
+        raise SystemExit(f"the mirror has sent more than the gradients and its bases: {rank.mirror.coverage}")
+    rank.mirror.close()
+    lost_ms = [1000 * (drained_s(step.launches) - step.script_s) for step in counts]
+    names = [
+        f"{part}_{unit}"
+        for part in ("checks", "mirror")
+        for unit in ("ms", "kernels", "waits", "gb", "device_ms")
+    ]
+    return {name: statistics.fmean(step.totals[name] for step in counts) for name in names} | {
+        "lost_ms": statistics.fmean(lost_ms),
+        "slowest_lost_ms": max(lost_ms),
+        "sent_gb": rank.agent.sent_bytes / steps / 1e9,
+    }
+
+
+def main(steps: int, output: Path) -> None:
+    torch.cuda.set_device(0)
+    dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=RANKS)
+    meter = MirrorMeter()
+    figures = {
+        f"{prefix}{name}": value
+        for prefix, is_transparent in (("shard_", True), ("shard_aware_", False))
+        for name, value in shard_figures(meter, steps, is_transparent=is_transparent).items()
+    }
+    output.write_text(json.dumps(figures, indent=2))
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), Path(sys.argv[2]))
