@@ -1,4 +1,4 @@
-"""Write the tables of benchmarks/README.md, the README's comparison and the manual's step times.
+"""Write the tables of benchmarks/README.md, and the figures of the README, the manual and `keepstep cost`.
 
 python benchmarks/fill_readme.py build        # reads build/recovery.json and so on
 
@@ -18,11 +18,13 @@ from typing import Any
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
 from benchmarks import budgets
+from benchmarks.support.break_even import smallest_paying_gpus
 
 ROOT = Path(__file__).resolve().parent.parent
 README = ROOT / "README.md"
 RESULTS = ROOT / "benchmarks" / "README.md"
 SUMMARY = ROOT / "docs" / "benchmarks.md"
+COST_DEFAULTS = ROOT / "keepstep" / "tools" / "cost" / "defaults.py"
 
 # For each benchmark: label -> format string over the benchmark's figures.
 TABLES = {
@@ -49,7 +51,45 @@ TABLES = {
         "Difference between the two plain jobs: 0.8M, 16M parameters": "{noise_0p8m:.1%}, {noise_16m:.1%}",
         "Not in the ratio: share of a core for agent and controller, for torchrun": "{launcher_cores:.1%}, {torchrun_cores:.1%}",
     },
+    "step_cost": {
+        "A second torchrun job: time added; with a planted stall of 1%": "{torchrun_noise:+.2%}; {planted_stall_added:+.2%}",
+        **{
+            f"{counted}: vision, Llama DDP, Llama FSDP2": ", ".join(
+                template.replace("JOB", job) for job in ("vision", "llama_ddp", "llama_fsdp")
+            )
+            for counted, template in (
+                ("Host time per step under torchrun", "{JOB_host_ms:.0f} ms"),
+                ("torchrun's slowest step, beyond its median", "{JOB_torchrun_slowest_ms:.0f} ms"),
+                (
+                    "Time added without the mirror (by `keepstep status`)",
+                    "{JOB_added:.1%} ({JOB_status_added:.1%})",
+                ),
+                ("The same in model-aware mode", "{JOB_aware_added:.1%} ({JOB_aware_status_added:.1%})"),
+                ("Time added if the kernels take four times the host's time", "{JOB_scaled_added:.1%}"),
+                (
+                    "Full collections in 1,000 steps (torchrun; model-aware mode)",
+                    "{JOB_full_collections:.1f} ({JOB_torchrun_full_collections:.1f}; {JOB_aware_full_collections:.1f})",
+                ),
+            )
+        },
+        "Full collections of the three jobs together, relative to torchrun": "{full_collections_ratio:.2f}",
+        **{
+            f"7B shard, {mode}, {part}: host time, kernels, waits, GPU memory traffic, GPU time": (
+                f"{{{key}_ms:.1f}} ms, {{{key}_kernels:,.0f}}, {{{key}_waits:.0f}}, "
+                f"{{{key}_gb:.0f}} GB, {{{key}_device_ms:.1f}} ms"
+            )
+            for mode, part, key in (
+                ("transparent mode", "checksums and comparisons", "shard_checks"),
+                ("transparent mode", "whole mirror", "shard_mirror"),
+                ("model-aware mode", "checksums and comparisons", "shard_aware_checks"),
+                ("model-aware mode", "whole mirror", "shard_aware_mirror"),
+            )
+        },
+        "7B shard: time that the mirror adds on the queue, in transparent and in model-aware mode": "{shard_lost_ms:.0f} ms, {shard_aware_lost_ms:.0f} ms",
+        "7B shard: sent to the mirror per step, which is not in that time": "{shard_sent_gb:.1f} GB",
+    },
     "transparent": {
+        "Step time under torchrun, and Keepstep's relative to it": "{step_s:.2f} s, {step_ratio:.2f}",
         "CPU time at the commit point, relative to the script's: DDP, FSDP2, LoRA": "{commit_cpu_ddp:.2f}, {commit_cpu_fsdp:.2f}, {commit_cpu_lora:.2f}",
         "CPU time of a drill, of a new worker's imports, and their ratio": "{drill_cpu_s:.1f} s, {imports_cpu_s:.1f} s, {drill_cpu_ratio:.2f}",
         "Snapshot per step, 50,000 rows (mean)": "{snapshot_ms:.1f} ms",
@@ -258,15 +298,26 @@ README_HEADER = (
     "| System | Lines to change | A kill costs | Steps lost | Whole run | Has run on GPUs |",
     "|---|---|---|---|---|---|",
 )
-# The manual's table of transparent mode by step time, from the figures of transparent.py.
-STEP_TIMES = {
-    "Small GPT": "{short_step_s:.2f} s | {short_step_ratio:.2f}×",
-    "Small GPT, 4 times the batch": "{medium_step_s:.2f} s | {medium_step_ratio:.2f}×",
-    "Small GPT, 16 times the batch": "{long_step_s:.2f} s | {long_step_ratio:.2f}×",
-    "Hugging Face Trainer, distilgpt2": "{step_s:.2f} s | {step_ratio:.2f}×",
+# The jobs of the README's and the manual's tables of overheads, with their names in the figures of step_cost.py.
+TYPICAL_JOBS = {
+    "ResNet-50, DDP, steps of 0.1 s": "vision",
+    "Llama with 32 layers, DDP, steps of 1 s": "llama_ddp",
+    "7B Llama, FSDP2 over 8 GPUs with mirrors, steps of 1 s": "fsdp_7b",
 }
-STEP_RATIO_NOISE = 0.05  # of two jobs that take turns
-STEP_TIMES_HEADER = ("| Job | Step under torchrun | Step under Keepstep |", "|---|---|---|")
+PAYING_HEADER = ("| Job | Modelled overhead | Pays from about |", "|---|---|---|")
+MODES_HEADER = (
+    "| Job | Transparent mode | Its slowest step | Model-aware mode | Its slowest step |",
+    "|---|---|---|---|---|",
+)
+MODES_ROW = (
+    "{JOB_added:.1%} | +{JOB_slowest_ms:.0f} ms | {JOB_aware_added:.1%} | +{JOB_aware_slowest_ms:.0f} ms"
+)
+# The constants of COST_DEFAULTS, with their benchmarks and figures. The first two jobs have steps of 1 s.
+COST_CONSTANTS = {
+    "MIRRORED_ADDED_S": ("step_cost", "fsdp_7b_added"),
+    "REPLICATED_ADDED_S": ("step_cost", "llama_ddp_added"),
+    "RECOVERY_STEPS": ("transparent", "trainer_recovery_steps"),
+}
 HEADER = ("| Measurement | Result |", "|---|---|")
 SOURCE = re.compile(r"^- (?P<source>Commit .*): (?P<scripts>`.*`)\.$", re.MULTILINE)
 
@@ -343,29 +394,42 @@ def update_results(text: str, results: dict[str, dict[str, Any]]) -> str:
     return replace_block(text, "sources", sources(text, results))
 
 
-def describe_overhead(ratio: float) -> str:
-    return f"adds {ratio - 1:.0%}" if ratio > 1 + STEP_RATIO_NOISE else "adds no measurable time"
+def paying_row(label: str, added: float | None) -> str:
+    if added is None:
+        return f"| {label} | not measured |"
+    gpus = smallest_paying_gpus(added)
+    size = "no size" if gpus is None else f"{float(f'{gpus:.2g}'):,.0f} GPUs"
+    return f"| {label} | {added:.1%} | {size} |"
 
 
 def update_readme(text: str, results: dict[str, dict[str, Any]]) -> str:
     if "peers" in results:
         rows = [row(label, template, results["peers"]) for label, template in HEADLINES.items()]
         text = replace_block(text, "figures", "\n".join([*README_HEADER, *rows]))
-    if "transparent" in results:
-        figures = results["transparent"]["figures"]
-        sentence = (
-            f"On CPUs, Keepstep [{describe_overhead(figures['short_step_ratio'])} "
-            f"to steps of {figures['short_step_s']:.2f} s](docs/benchmarks.md#overhead-by-step-time)."
-        )
-        text = replace_block(text, "overhead", sentence)
+    if "step_cost" in results:
+        figures = results["step_cost"]["figures"]
+        rows = [paying_row(label, figures.get(f"{job}_added")) for label, job in TYPICAL_JOBS.items()]
+        text = replace_block(text, "overhead", "\n".join([*PAYING_HEADER, *rows]))
     return text
 
 
 def update_summary(text: str, results: dict[str, dict[str, Any]]) -> str:
-    if "transparent" not in results:
+    if "step_cost" not in results:
         return text
-    rows = [row(label, template, results["transparent"]) for label, template in STEP_TIMES.items()]
-    return replace_block(text, "step-times", "\n".join([*STEP_TIMES_HEADER, *rows]))
+    rows = [
+        row(label, MODES_ROW.replace("JOB", job), results["step_cost"]) for label, job in TYPICAL_JOBS.items()
+    ]
+    return replace_block(text, "typical-jobs", "\n".join([*MODES_HEADER, *rows]))
+
+
+def update_cost_defaults(source: str, results: dict[str, dict[str, Any]]) -> str:
+    """Set the constants of `keepstep cost`. Raises SystemExit if one of their figures would be unpublished."""
+    published = publish(results)
+    for constant, (benchmark, figure) in COST_CONSTANTS.items():
+        if (value := published[benchmark].get(figure)) is None:
+            raise SystemExit(f"keepstep cost needs the figure {figure}: run all parts of {benchmark}.py")
+        source = re.sub(rf"^{constant} = .*$", f"{constant} = {value:.3g}", source, flags=re.MULTILINE)
+    return source
 
 
 def main(folder: Path) -> None:
@@ -374,8 +438,15 @@ def main(folder: Path) -> None:
     results = {path.stem: json.loads(path.read_text()) for path in paths if path.exists()}
     if not results:
         raise SystemExit(f"{folder} has no JSON file for {', '.join(names)}: run make bench first")
-    for page, update in ((RESULTS, update_results), (README, update_readme), (SUMMARY, update_summary)):
-        page.write_text(update(page.read_text(encoding="utf-8"), results), encoding="utf-8")
+    updates = {
+        RESULTS: update_results,
+        README: update_readme,
+        SUMMARY: update_summary,
+        COST_DEFAULTS: update_cost_defaults,
+    }
+    texts = {path: update(path.read_text(encoding="utf-8"), results) for path, update in updates.items()}
+    for path, text in texts.items():
+        path.write_text(text, encoding="utf-8")
     budgets.PUBLISHED.write_text(json.dumps(publish(results), indent=2) + "\n", encoding="utf-8")
 
 

@@ -120,13 +120,18 @@ class MigrationFlags:
     ] = "18%"
     recovery: Annotated[
         str | None,
-        Option(metavar="TIME", help="Time for which training pauses during a live migration. [default: 30s]"),
+        Option(
+            metavar="TIME",
+            help="Time for which training pauses during a live migration. "
+            "[default: 3min of setup and a few steps, as in Keepstep's benchmarks]",
+        ),
     ] = None
     step_overhead: Annotated[
         str | None,
         Option(
             metavar="SHARE",
-            help="Time that live migration adds, relative to the step without it. [default: 0.5%]",
+            help="Time that live migration adds, relative to the step without it. "
+            "[default: the time that Keepstep's benchmarks add to a sharded job, over --step-time]",
         ),
     ] = None
 
@@ -156,6 +161,13 @@ class AlternativeFlags:
 class WorkloadFlags:
     """The job without failures."""
 
+    step_time: Annotated[
+        str,
+        Option(
+            metavar="TIME",
+            help="Duration of an optimizer step without Keepstep. Sets the defaults of --step-overhead and --recovery.",
+        ),
+    ] = "1s"
     job_length: Annotated[
         str | None,
         Option(

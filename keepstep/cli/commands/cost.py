@@ -41,6 +41,7 @@ def cost(
     --trace. TIME is a duration such as 30s, 15min or 3h, and SHARE is a percentage such as 90%.
     """
     from keepstep.tools.cost.analysis import analyse, best_spares
+    from keepstep.tools.cost.defaults import StepDefaults
     from keepstep.tools.cost.failure_rates import failure_rate
     from keepstep.tools.cost.inputs import FailureRate
     from keepstep.tools.cost.measured_job import read_job, with_measurements
@@ -48,6 +49,9 @@ def cost(
 
     if migration.replace_unit not in ("node", "rank"):
         raise UsageError(f"--replace-unit must be node or rank, not {migration.replace_unit!r}")
+    defaults = StepDefaults(bounded_duration_s(workload.step_time, "--step-time"))
+    if not defaults.step_s:
+        raise UsageError(f"--step-time must be above 0, not {workload.step_time}")
     rate_by_flag = {
         "--failures-per-1000-node-days": rates.failures_per_1000_node_days,
         "--failures-per-gpu-hour": rates.failures_per_gpu_hour,
@@ -62,10 +66,14 @@ def cost(
         mttf_h = job_rate.mttf_h(cluster.gpus / cluster.node_gpus)
         inputs = _model_inputs(mttf_h, cluster, restarts, migration, alternatives, workload)
         explicit = _explicit_measurements(migration)
+        inputs = replace(inputs, overhead=defaults.overhead, recovery_h=defaults.recovery_h)
         inputs = replace(inputs, **explicit)
+        known = set(explicit)
         if job is not None:
             inputs, sources = with_measurements(inputs, job, explicit)
             assumptions += sources
+            known |= job.measured_fields
+        assumptions += defaults.explanations(known)
         deviations = Deviations(
             together=_share(simulation.together, "--together"),
             offenders=_share(simulation.offenders, "--offenders"),

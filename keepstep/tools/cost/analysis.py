@@ -286,8 +286,8 @@ def caveats(analysis: CostAnalysis) -> list[str]:
         f"takes {inputs.node_gpus} single ranks."
     )
     sentences.append(
-        "Overhead is paid at every step, and a large sharded job can exceed the default overhead and recovery "
-        "time many times. --ledger takes both from a job, and `keepstep guarantee report` gives the share "
+        "Overhead is paid at every step, and your job's overhead and recovery time can be far from the "
+        "defaults. --ledger takes both from a job, and `keepstep guarantee report` gives the share "
         "for --resolved."
     )
     return sentences

@@ -1,6 +1,7 @@
 """Validated inputs of the cost model. Times are in hours, and money is in the currency of the price.
 
 keepstep/tools/cost/README.md gives the sources of measured and published defaults. The others are adjustable assumptions.
+The command takes `overhead` and `recovery_h` from `defaults.py` instead.
 """
 
 from __future__ import annotations

@@ -45,6 +45,12 @@ class MeasuredJob:
     has_local_mirrors: bool
     was_unprotected: bool
 
+    @property
+    def measured_fields(self) -> set[str]:
+        """Those of the fields `overhead` and `recovery_h` of `Inputs` that the ledger has a figure for."""
+        figures = {"overhead": self.overhead_by_cause, "recovery_h": self.recoveries_s}
+        return {field for field, figure in figures.items() if figure}
+
 
 def read_job(place: Path) -> MeasuredJob:
     """Read a ledger, or the latest one of a run directory. Raises KeepstepError."""

@@ -16,7 +16,8 @@ VERSIONS = {"commit": "abc1234", "processor": "Z80", "cores": "64", "torch": "2"
 
 def measured(benchmark: str) -> dict:
     """Return a result in which every figure is 777."""
-    templates = [*fill_readme.TABLES[benchmark].values(), *fill_readme.STEP_TIMES.values()]
+    jobs = [fill_readme.MODES_ROW.replace("JOB", job) for job in fill_readme.TYPICAL_JOBS.values()]
+    templates = [*fill_readme.TABLES[benchmark].values(), *jobs]
     names = [name for text in templates for _, name, _, _ in string.Formatter().parse(text) if name]
     return {"figures": dict.fromkeys(names, 777.0), "versions": VERSIONS}
 
@@ -46,11 +47,19 @@ def test_rerun_changes_only_its_own_rows_and_commit() -> None:
     ]
 
 
-@pytest.mark.parametrize(("ratio", "shown"), [(1.16, "adds 16%"), (0.94, "adds no measurable time")])
-def test_readme_reports_an_overhead_only_above_the_noise(ratio: float, shown: str) -> None:
-    figures = {"short_step_s": 0.2, "short_step_ratio": ratio}
-    page = fill_readme.update_readme(README, {"transparent": {"figures": figures}})
-    assert f"{shown} to steps of 0.20 s" in page
+def test_readme_says_from_which_size_each_typical_job_pays() -> None:
+    figures = {"vision_added": 777.0, "llama_ddp_added": 0.01, "fsdp_7b_added": 0.03}
+    page = fill_readme.update_readme(README, {"step_cost": {"figures": figures}})
+    assert [list(table_cells(page, label).values())[1:] for label in fill_readme.TYPICAL_JOBS] == [
+        ["77700.0%", "no size"],
+        ["1.0%", "180 GPUs"],
+        ["3.0%", "1,500 GPUs"],
+    ]
+
+
+def test_readme_has_the_published_overheads() -> None:
+    published = {"step_cost": {"figures": budgets.read_published()["step_cost"]}}
+    assert fill_readme.update_readme(README, published) == README, "run benchmarks/fill_readme.py"
 
 
 def test_rerun_changes_only_its_own_headlines() -> None:
@@ -95,12 +104,24 @@ def test_readme_has_the_medians_of_the_published_comparison(system: str) -> None
         assert shown[heading].rstrip("×") == published[source].split()[0], "run benchmarks/fill_readme.py"
 
 
-def test_manual_gives_the_default_modes_overhead_by_step_time() -> None:
+def test_manual_gives_the_overhead_of_typical_jobs_in_both_modes() -> None:
     summary = fill_readme.SUMMARY.read_text(encoding="utf-8")
-    updated = fill_readme.update_summary(summary, {"transparent": ALL["transparent"]})
-    for label in fill_readme.STEP_TIMES:
+    updated = fill_readme.update_summary(summary, {"step_cost": ALL["step_cost"]})
+    for label in fill_readme.TYPICAL_JOBS:
         assert f"| {label} |" in summary
-        assert f"| {label} | 777.00 s | 777.00× |" in updated
+        assert f"| {label} | 77700.0% | +777 ms | 77700.0% | +777 ms |" in updated
+
+
+def test_rerun_sets_only_its_own_defaults_of_the_cost_command() -> None:
+    source = fill_readme.COST_DEFAULTS.read_text(encoding="utf-8")
+    results = {"step_cost": {"figures": {"fsdp_7b_added": 0.98765, "llama_ddp_added": 0.5}}}
+    updated = fill_readme.update_cost_defaults(source, results)
+    assert changed_lines(source, updated) == ["MIRRORED_ADDED_S = 0.988", "REPLICATED_ADDED_S = 0.5"]
+
+
+def test_partial_run_cannot_unpublish_a_default_of_the_cost_command() -> None:
+    with pytest.raises(SystemExit, match=r"needs the figure fsdp_7b_added: run all parts of step_cost\.py"):
+        fill_readme.update_cost_defaults("", {"step_cost": {"figures": {"vision_added": 0.1}}})
 
 
 @pytest.mark.parametrize("placeholder", ["not run", "not measured", "n/a"])
@@ -113,7 +134,7 @@ def test_rerun_replaces_its_published_values_and_misses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = budgets.read_published()
-    pages = [(fill_readme, name) for name in ("README", "RESULTS", "SUMMARY")]
+    pages = [(fill_readme, name) for name in ("README", "RESULTS", "SUMMARY", "COST_DEFAULTS")]
     for module, name in ((budgets, "PUBLISHED"), *pages):
         monkeypatch.setattr(module, name, Path(shutil.copy(getattr(module, name), tmp_path / name)))
     figures = {"check_share_0p8m": 0.005, "check_share_16m": 0.006}

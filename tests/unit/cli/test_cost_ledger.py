@@ -6,6 +6,7 @@ import pytest
 
 from keepstep.cli.main import run
 from keepstep.ledger.store import Ledger
+from keepstep.tools.cost.defaults import StepDefaults
 from tests.support.archives import extract
 from tests.unit.cli.test_cost import run_json
 
@@ -57,13 +58,16 @@ def test_measurements_apply_unless_a_flag_is_given(tmp_path, capsys, flags, chan
     expected = {"overhead": 3.2, "recovery_h": 0.01, "mttf_h": 1.5 / 60 / 8} | changed
     assert {name: found["inputs"][name] for name in expected} == pytest.approx(expected)
     assert ("Ledger: an overhead of 320% on 8 GPUs." in found["assumptions"]) == ("overhead" not in changed)
+    assert not [sentence for sentence in found["assumptions"] if sentence.startswith("Default")]
 
 
 def test_ledger_without_measurements_names_each_default(tmp_path, capsys):
+    defaults = StepDefaults(step_s=1.0)
     assert run_json(capsys, *COST, write_ledger(tmp_path, JOB, end()))["assumptions"][1:] == [
         "Assumed 6.5 failures per 1,000 node-days, the default rate.",
-        "The ledger has no overhead. Assumed 0.5%, the default of --step-overhead.",
-        "The ledger has no recovery time. Assumed 30 s, the default of --recovery.",
+        f"The ledger has no overhead. Assumed {defaults.overhead:.1%}, the default of --step-overhead.",
+        f"The ledger has no recovery time. Assumed {60 * defaults.recovery_h:.3g} min, the default of --recovery.",
+        *defaults.explanations(known=()),
     ]
 
 
@@ -123,5 +127,5 @@ def test_unusable_ledger_is_rejected(tmp_path, capsys, entries, message):
 def test_real_ledger_of_an_earlier_release_gives_what_it_has(tmp_path, capsys, release, has_overhead):
     extract(Path(__file__).parents[2] / "compat" / release / "runs.tar.gz", tmp_path)
     text = " ".join(run_json(capsys, *COST, str(tmp_path / "run"))["assumptions"])
-    assert ("Ledger: an overhead of" if has_overhead else "Assumed 0.5%") in text
+    assert ("Ledger: an overhead of" if has_overhead else "The ledger has no overhead. Assumed") in text
     assert "Ledger: a mean recovery time" in text

@@ -1,20 +1,15 @@
 """The tables of the sizing and cost pages follow from their formulas. A failure prints the rows to paste."""
 
 import re
-from bisect import bisect
-from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
+from benchmarks.support.break_even import break_even, cluster, smallest_paying_gpus
 from keepstep.cli.main import run
 from keepstep.sim.rates import CAUSES
-from keepstep.tools.cost.analysis import best_spares, break_even_overhead, goodput, hours
-from keepstep.tools.cost.failure_rates import DEFAULT_PER_1000_NODE_DAYS
-from keepstep.tools.cost.inputs import MINUTE_H, FailureRate, Inputs
-from keepstep.tools.cost.strategies import strategies
+from keepstep.tools.cost.analysis import goodput, hours
 from keepstep.tools.cost.tables import format_break_even
 from keepstep.worker.mirror import sizing
 
@@ -90,25 +85,10 @@ def overhead_rows():
         )
 
 
-def cluster(gpus, **changes):
-    """Return the inputs of `keepstep cost --gpus N --recovery 5min`, and checkpoints at Daly's interval."""
-    mttf_h = FailureRate(per_node_day=DEFAULT_PER_1000_NODE_DAYS / 1000).mttf_h(gpus / NODE_GPUS)
-    inputs = Inputs(gpus=gpus, gpu_hour=3, mttf_h=mttf_h, recovery_h=5 * MINUTE_H, **changes)
-    inputs = replace(inputs, lead_time_h=inputs.restart_h)
-    inputs = replace(inputs, spares=best_spares(inputs, NODE_GPUS).count)
-    [daly] = [strategy for strategy in strategies(inputs) if strategy.key == "daly"]
-    return inputs, daly
-
-
-def break_even(gpus, is_local):
-    inputs, daly = cluster(gpus, local_mirrors=is_local)
-    return break_even_overhead(daly, inputs)
-
-
 def break_even_rows():
     for gpus in (64, 256, 512, 1024, 2048, 16384):
         inputs, daly = cluster(gpus)
-        overheads = [format_break_even(break_even(gpus, is_local)) for is_local in (False, True)]
+        overheads = [format_break_even(break_even(gpus, is_local=is_local)) for is_local in (False, True)]
         yield (
             f"{gpus:,}",
             hours(inputs.mttf_h),
@@ -119,12 +99,9 @@ def break_even_rows():
 
 
 def size_rows():
-    sizes = range(2 * NODE_GPUS, 16384, NODE_GPUS)
     for overhead in (0.01, 0.03, 0.05):
-        places = [
-            bisect(sizes, overhead, key=partial(break_even, is_local=is_local)) for is_local in (False, True)
-        ]
-        yield (f"{overhead:.0%}", *(f"{rounded(sizes[place])} GPUs" for place in places))
+        sizes = [smallest_paying_gpus(overhead, is_local=is_local) for is_local in (False, True)]
+        yield (f"{overhead:.0%}", *(f"{rounded(gpus)} GPUs" for gpus in sizes))
 
 
 def as_markdown(rows):
