@@ -27,6 +27,7 @@ from keepstep.transparent.records import CommitRecord
 from keepstep.transparent.tensors.optim import traits
 from keepstep.transparent.tensors.storages import pages
 from keepstep.wire.memory.shared_memory import Phase
+from keepstep.worker.process import overhead
 from keepstep.worker.process.errors.error_classifier import shorten_error
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s
@@ -83,7 +84,8 @@ class StepRetry:
     def start(self, optimizer: Optimizer) -> None:
         """Check this commit point. Call before its wait for the GPU if possible, which then covers the check."""
         if self._retries_nan:
-            self._check = check_gradients(optimizer, self._session.segment.step)
+            with overhead.SNAPSHOT:
+                self._check = check_gradients(optimizer, self._session.segment.step)
 
     def has_nan(self) -> bool:
         """Return the result of the last `start`."""

@@ -20,6 +20,7 @@ from keepstep.transparent.step_retry import StepRetry
 from keepstep.transparent.takeover.recovery import RecoveryThread
 from keepstep.transparent.unprotected import ProtectionEnd
 from keepstep.wire.memory.shared_memory import Phase
+from keepstep.worker.process import overhead
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.session import Session
 
@@ -102,6 +103,7 @@ class TransparentBarrier:
             self._recovery.settled or session.machine.phase is WorkerPhase.ROLLING_FORWARD or session.released
         )
 
+    @overhead.UNCOUNTED
     def _attempt(
         self, generation: Generation, point: CommitPoint | None, veto: int | None, condition: RankCondition
     ) -> BarrierOutcome | None:

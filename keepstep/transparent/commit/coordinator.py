@@ -234,6 +234,7 @@ class CommitCoordinator:
             waits.end(began_ns + device_wait.within_capture_ns)  # a slow GPU does make a straggler
         return record
 
+    @overhead.SNAPSHOT
     def _pass_barrier(self, point: CommitPoint | None, record: CommitRecord | None) -> bool:
         """Return False if there can be no more barriers. The final barrier has no `point`."""
         outcome = self._barrier.store_and_pass(point, record, self.condition)
