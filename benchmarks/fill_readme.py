@@ -300,13 +300,13 @@ README_HEADER = (
 )
 # The jobs of the README's and the manual's tables of overheads, with their names in the figures of step_cost.py.
 TYPICAL_JOBS = {
-    "ResNet-50, DDP, steps of 0.1 s": "vision",
-    "Llama with 32 layers, DDP, steps of 1 s": "llama_ddp",
-    "7B Llama, FSDP2 over 8 GPUs with mirrors, steps of 1 s": "fsdp_7b",
+    "ResNet-50, DDP, 0.1 s": "vision",
+    "Llama, DDP, 1 s": "llama_ddp",
+    "Llama 7B, FSDP2, 1 s": "fsdp_7b",
 }
-PAYING_HEADER = ("| Job | Modelled overhead | Pays from about |", "|---|---|---|")
+PAYING_HEADER = ("| Job and step | Overhead | Pays from |", "|---|---|---|")
 MODES_HEADER = (
-    "| Job | Transparent mode | Its slowest step | Model-aware mode | Its slowest step |",
+    "| Job and step | Transparent mode | Its slowest step | Model-aware mode | Its slowest step |",
     "|---|---|---|---|---|",
 )
 MODES_ROW = (

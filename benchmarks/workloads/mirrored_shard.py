@@ -96,11 +96,13 @@ class StepCounts:
     """One step on the training thread. Only the mirror's calls advance the host's time.
 
     Attributes:
+        launches: The fields of each `Launch`. The garbage collector ignores plain tuples of numbers, and would
+            otherwise run more often for this benchmark's own objects.
         script_s: The GPU's time for the script's own kernels.
         totals: The figures of the whole mirror, and of its checks.
     """
 
-    launches: list[Launch] = field(default_factory=list)
+    launches: list[tuple[float, float, bool]] = field(default_factory=list)
     script_s: float = 0.0
     totals: collections.defaultdict[str, float] = field(
         default_factory=lambda: collections.defaultdict(float)
@@ -122,7 +124,7 @@ class MirrorMeter:
 
     def launch_for_script(self, kernel_s: float, *, is_awaited: bool = False) -> None:
         self.step.script_s += kernel_s
-        self.step.launches.append(Launch(self.step.totals["mirror_ms"] / 1000, kernel_s, is_awaited))
+        self.step.launches.append((self.step.totals["mirror_ms"] / 1000, kernel_s, is_awaited))
 
     def _charging(self, part: str, function: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(function)
@@ -151,7 +153,7 @@ class MirrorMeter:
             return
         self._charge(extra_s=LAUNCH_S * max(0, cost.launches - 1))
         totals = self.step.totals
-        self.step.launches.append(Launch(totals["mirror_ms"] / 1000, cost.device_s, is_awaited))
+        self.step.launches.append((totals["mirror_ms"] / 1000, cost.device_s, is_awaited))
         for part in self._open:
             totals[f"{part}_kernels"] += cost.launches
             totals[f"{part}_waits"] += is_awaited
@@ -245,7 +247,7 @@ def shard_figures(meter: MirrorMeter, steps: int, *, is_transparent: bool) -> di
     if rank.mirror.has_full_snapshots or rank.agent.sent_bytes > 2 * steps * rank.gradient_bytes:
         raise SystemExit(f"the mirror has sent more than the gradients and its bases: {rank.mirror.coverage}")
     rank.mirror.close()
-    lost_ms = [1000 * (drained_s(step.launches) - step.script_s) for step in counts]
+    lost_ms = [1000 * (drained_s(map(Launch._make, step.launches)) - step.script_s) for step in counts]
     names = [
         f"{part}_{unit}"
         for part in ("checks", "mirror")
