@@ -13,11 +13,13 @@ from keepstep.transparent.census.service import Census
 from keepstep.transparent.checkpointing.saving import SnapshotCheckpointer
 from keepstep.transparent.commit.self_checks import CommitChecks
 from keepstep.transparent.commit.verification import RecoveryVerifier
+from keepstep.transparent.deferred import until_backward
 from keepstep.transparent.device_wait import DeviceWait
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.journal.service import FileJournal
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.problems import Problem, end_protection_after
+from keepstep.transparent.process.collector import collector_paused
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.unprotected import release_all
@@ -100,6 +102,7 @@ class RankSnapshots:
         self._backoff = CaptureBackoff(session)
         self._routes = RouteTracker(script.collectives, inputs, keeps_first_heaps=session.checkpoints.enabled)
         self._is_in_setup = False  # all commit points so far were empty updates
+        self._has_committed = False
 
     def skip_if_backing_off(self) -> bool:
         """Return True if this commit point has no capture. Otherwise, call `capture`."""
@@ -119,7 +122,9 @@ class RankSnapshots:
             # A verification reads tensors. While the GPU works, it is left to the barrier.
             if not device_wait.is_deferred:
                 self._verifier.verify_if_due()
-            record, problems = self._build_record(point, step, device_wait)
+            # Its temporaries would start collections, whose survivors count towards the next full one.
+            with collector_paused():
+                record, problems = self._build_record(point, step, device_wait)
         except Exception as error:  # protection may fail; training must not
             device_wait.finish_within_capture()  # a failed GPU is no fault of the capture
             end_protection_after(error, session)
@@ -173,7 +178,12 @@ class RankSnapshots:
     def committed(self, record: CommitRecord | None, *, was_captured: bool) -> None:
         """Report whether the step that has passed its barrier is protected, and offer it to drills and checkpoints."""
         self._store.mark_committed()
-        self._inputs.committed()
+        # A round of the inputs' thread competes for the GIL. Only the first is urgent: it publishes their record.
+        if self._has_committed:
+            until_backward.add(self._inputs.committed)
+        else:
+            self._inputs.committed()
+        self._has_committed = True
         self._checks.check_record(is_backing_off=self._backoff.is_active)
         if was_captured:
             self._checks.check_copies(is_backing_off=self._backoff.is_active)
