@@ -43,8 +43,10 @@ LAYERS = 32
 WIDTH = 4096
 INNER = 11008
 VOCABULARY = 32000
-LAYER_SHAPES = [(WIDTH, WIDTH)] * 4 + [(INNER, WIDTH)] * 2 + [(WIDTH, INNER)] + [(WIDTH,)] * 2
-ROOT_SHAPES = [(VOCABULARY, WIDTH), (WIDTH,), (VOCABULARY, WIDTH)]
+LAYER_SHAPES: list[tuple[int, ...]] = (
+    [(WIDTH, WIDTH)] * 4 + [(INNER, WIDTH)] * 2 + [(WIDTH, INNER)] + [(WIDTH,)] * 2
+)
+ROOT_SHAPES: list[tuple[int, ...]] = [(VOCABULARY, WIDTH), (WIDTH,), (VOCABULARY, WIDTH)]
 COMPUTE_S = 1.0  # of forward and backward
 WARM_UP_STEPS = 6  # the mirror tries its replay in the first updates, and learns when gradients are final
 CHECKS = ((Fingerprinter, "take"), (PendingFingerprints, "read"), (GradientLog, "finish"))
