@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import chain, repeat
 
 from torch import Tensor
 
@@ -16,6 +17,7 @@ from keepstep.worker.mirror.transport.entries import TensorPart
 _ROLLING_BYTES = 32 << 20  # of parameters per group; their optimizer state comes on top
 _MINOR_PARTS = 32  # tensors of up to 1/32 of the trained bytes may get groups of their own
 _CONSTANT_BYTES = 8 << 20  # a change to an untrained tensor resends its whole group
+_CUT_BYTES = 16  # tensors are cut at multiples of this, or a GPU would pack them without vector loads
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +63,7 @@ class MirrorLayout:
 
     def groups_of(self, names: Iterable[str]) -> set[int]:
         """Return the groups that hold pieces of these tensors. Other names are ignored."""
-        return {group for name in names for group in self._groups_of.get(name, ())}
+        return set(chain.from_iterable(map(self._groups_of.get, names, repeat(()))))
 
     def share(self, group: int, contents: ShardContents, sizes: Mapping[str, int]) -> int:
         """Return a group's share of `sizes`, which are given per tensor."""
@@ -82,17 +84,6 @@ class MirrorLayout:
                     yield TensorPart(address, piece.start, flat(tensor.data)[piece.start : piece.stop])
                 elif piece.start == 0:
                     yield TensorPart(address, 0, flat(tensor.data))
-
-    def gradient_parts(self, group: int, gradients: Mapping[str, Tensor]) -> list[TensorPart]:
-        """Return a group's share of `gradients`."""
-        parts = []
-        for piece in self.groups[group]:
-            if piece.name in gradients:
-                values = flat(gradients[piece.name])
-                if values.numel() != piece.stop - piece.start:
-                    values = values[piece.start : piece.stop]
-                parts.append(TensorPart((piece.name, "", ""), piece.start, values))
-        return parts
 
 
 def signature_of(shard: Shard, contents: ShardContents) -> tuple[object, ...]:
@@ -116,7 +107,9 @@ def _divide(tensors: Mapping[str, Tensor], whole: set[str], count: int) -> list[
         start, elements, width = 0, tensor.numel(), tensor.element_size()
         while True:
             number, used = divmod(offset, size_bytes)
-            stop = elements if name in whole else min(elements, start - (used - size_bytes) // width)
+            room_bytes = size_bytes - used
+            room_bytes += -room_bytes % _CUT_BYTES
+            stop = elements if name in whole else min(elements, start + room_bytes // width)
             groups.setdefault(min(number, count - 1), []).append(ElementRange(name, start, stop))
             offset += (stop - start) * width
             if (start := stop) == elements:
