@@ -273,7 +273,7 @@ NAMES_CHECKED_BY_TESTS: dict[str, str] = {
         "_CudaEventBase _VariableFunctions _cuda_getCurrentStream _cuda_getDeviceCount "
         "_get_deterministic_algorithms _get_deterministic_algorithms_warn_only _get_fp32_precision_getter "
         "_set_fp32_precision_setter _len_torch_dispatch_stack _set_default_dtype _set_grad_enabled "
-        "_storage_address"
+        "_storage_address _construct_storage_from_data_pointer"
     ),
     "torch._C._VariableFunctions": "_foreach_zero_",
     "torch._C._functions.AccumulateGrad": "_sequence_nr",
