@@ -52,7 +52,11 @@ def test_quiet_commit_point_leaves_few_objects_for_the_collector(script):
     gc.collect()
     quiet.capture(quiet.heap)
     quiet.rank.update()
-    assert len(gc.get_objects(0)) + len(gc.get_objects(1)) < LARGE_LAYERS / 2
+    young = set(map(id, gc.get_objects(0) + gc.get_objects(1)))
+    # Watching a gradient gives it an empty `__dict__`, which ends with the gradient. Python 3.14 tracks that too.
+    gradients = [parameter.grad for parameter in quiet.rank.script.model.parameters()]
+    young -= {id(vars(gradient)) for gradient in gradients if gradient is not None}
+    assert len(young) < LARGE_LAYERS / 2
 
 
 @pytest.mark.slow
