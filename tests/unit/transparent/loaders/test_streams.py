@@ -33,6 +33,15 @@ def set_epoch(loader, epoch):
     loader.dataset.set_epoch(epoch)
 
 
+# This comes first: a shuffled stream starts threads, after which its class stays patched in this process.
+def test_stream_is_not_taken_for_a_prefetching_loader():
+    stream = pytest.importorskip("datasets").Dataset.from_dict({"x": [1]}).to_iterable_dataset()
+    with patched():
+        discovery.watch_loader_classes()
+        iterator = iter(stream)
+    assert type(iterator).__name__ == "Stream"
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("shuffled", [False, True])
@@ -83,11 +92,3 @@ def test_state_dict_follows_the_restored_iteration(rows):
         other = rows()
         other.load_state_dict(stream.state_dict())
         assert list(other) == list(iterator)
-
-
-def test_stream_is_not_taken_for_a_prefetching_loader():
-    stream = pytest.importorskip("datasets").Dataset.from_dict({"x": [1]}).to_iterable_dataset()
-    with patched():
-        discovery.watch_loader_classes()
-        iterator = iter(stream)
-    assert type(iterator).__name__ == "Stream"
