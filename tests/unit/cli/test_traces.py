@@ -256,7 +256,9 @@ def test_size_and_duration_are_stated_everywhere_and_can_be_set(capsys: Capture)
     assert found["trace"]["summary"] == "3 failures on 41 GPUs in 720 h"
     shown = output_of(capsys, *COST, "--trace", "trace", "--html", "page.html")
     page = Path("page.html").read_text()
-    assert len(found["assumptions"]) == 5 and "<b>" not in page
+    *about_trace, overhead, recovery = found["assumptions"]
+    assert len(about_trace) == 5 and "<b>" not in page
+    assert overhead.startswith("Default overhead") and recovery.startswith("Default recovery time")
     assert all(sentence in shown and sentence in unescape(page) for sentence in found["assumptions"])
     assert "3 failures on 41 GPUs in 720 h" in output_of(capsys, "simulate", "trace", "--gpus", "8")
     told = cost_of(capsys, text, "--trace-gpus", "2,048", "--trace-duration", "60 days")
