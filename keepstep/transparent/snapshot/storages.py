@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Set
-from itertools import compress
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+from keepstep.worker.process.columns import where
 
 if TYPE_CHECKING:
     from torch import Tensor, UntypedStorage
@@ -83,4 +84,4 @@ class OutsideOptimizers:
         return store.optimizer_ids() is self._ids
 
     def select(self, items: list[Any]) -> list[Any]:
-        return list(compress(items, self._mask))
+        return where(items, self._mask)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import operator
 import threading
-from collections import Counter, OrderedDict, deque
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping
 from itertools import repeat
 from typing import Any, NamedTuple
@@ -26,6 +26,7 @@ from keepstep.worker.mirror.shard.shard import Shard, dense_gradients
 from keepstep.worker.mirror.transport.entries import EntryFormat, EntryTensors
 from keepstep.worker.mirror.transport.staging import gains_from_early_copy
 from keepstep.worker.mirror.transport.uplink import Uplink
+from keepstep.worker.process.columns import run_all
 
 _HOOK_TABLE = operator.attrgetter("_post_accumulate_grad_hooks")
 _REQUIRES_GRAD = operator.attrgetter("requires_grad")
@@ -74,11 +75,11 @@ class _Hooks:
         tables = list(map(_HOOK_TABLE, self.parameters.values()))
         if None in tables:
             tables = list(map(_hooks_of, self.parameters.values()))
-        deque(map(operator.setitem, tables, repeat(self._key), self._functions), maxlen=0)
+        run_all(map(operator.setitem, tables, repeat(self._key), self._functions))
 
     def remove(self) -> None:
         tables = filter(None, map(_HOOK_TABLE, self.parameters.values()))
-        deque(map(operator.methodcaller("pop", self._key, None), tables), maxlen=0)
+        run_all(map(operator.methodcaller("pop", self._key, None), tables))
 
     def _current_conditions(self) -> list[bool]:
         return [*map(_REQUIRES_GRAD, self._candidates), *map(_IS_CPU, self._candidates)]

@@ -12,7 +12,7 @@ import random
 import sys
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterator, Mapping
-from itertools import compress, repeat
+from itertools import repeat
 from typing import Any
 
 import torch
@@ -31,6 +31,7 @@ from keepstep.worker.mirror.shard.shard import (
     present_gradients,
     simple_attributes,
 )
+from keepstep.worker.process.columns import where
 
 _ELEMENTWISE = (
     *(optim.SGD, optim.Adam, optim.AdamW, optim.Adamax, optim.NAdam, optim.RAdam),
@@ -74,10 +75,10 @@ def why_not_replayable(shard: Shard, owner: str) -> str | None:
 def _have_same_placements(gradients: list[Tensor], parameters: list[Tensor]) -> bool:
     """Return whether each gradient that is a DTensor is distributed like its parameter."""
     is_distributed = list(map(isinstance, gradients, repeat(DTensor)))
-    parameters = list(compress(parameters, is_distributed))
+    parameters = where(parameters, is_distributed)
     if not all(map(isinstance, parameters, repeat(DTensor))):
         return False
-    return list(map(_PLACEMENTS, compress(gradients, is_distributed))) == list(map(_PLACEMENTS, parameters))
+    return list(map(_PLACEMENTS, where(gradients, is_distributed))) == list(map(_PLACEMENTS, parameters))
 
 
 def settings_of(shard: Shard, owner: str, codec: Codec) -> bytes:

@@ -6,7 +6,6 @@ optimizer either, which would then never be discarded.
 
 from __future__ import annotations
 
-import operator
 from itertools import chain, compress
 from typing import Any, NamedTuple
 
@@ -17,6 +16,7 @@ from keepstep.worker.mirror.layout import MirrorLayout, signature_of
 from keepstep.worker.mirror.shard.shard import Codec, Shard, are_simple, simple_attributes
 from keepstep.worker.mirror.shard.structure import Describer, PendingDescription
 from keepstep.worker.mirror.transport.entries import EntryTensors
+from keepstep.worker.process.columns import unless
 from keepstep.worker.tensors.guard import TensorGuard
 
 
@@ -125,7 +125,7 @@ def _inputs_of(shard: Shard) -> _Inputs:
         tensor_classes = {cls for cls in set(classes) if issubclass(cls, Tensor)}
         is_tensor = list(map(tensor_classes.__contains__, classes))
         tensors += compress(values, is_tensor)
-        plain_values = list(compress(values, map(operator.not_, is_tensor)))
+        plain_values = unless(values, is_tensor)
         if not are_simple(plain_values):
             return _Inputs(tensors, None)
         keys = list(chain.from_iterable(states))

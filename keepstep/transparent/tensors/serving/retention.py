@@ -87,9 +87,8 @@ class Retention:
         self._saves: dict[str, tuple[int, int]] = {}
         self._updates = 0
         self.takes_checksums = True
-        self._checksums: list[DeviceChecksums] | None = (
-            None  # they stay on the GPUs until a recovery needs them
-        )
+        # The checksums stay on the GPUs until a recovery needs them.
+        self._checksums: list[DeviceChecksums] | None = None
         self._planned_checksums: _PlannedChecksums | None = None
         self._plan: tuple[StorageLayout, int, set[str], list[Region]] | None = None
         self._sums: dict[Region, int] = {}

@@ -15,6 +15,7 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from keepstep.worker.mirror.shard.subclasses import flattened
+from keepstep.worker.process.columns import are_present
 from keepstep.worker.tensors.device_budget import budgeted_contiguous
 
 # Attributes that PyTorch, its schedulers and its GradScaler set on any optimizer.
@@ -198,7 +199,7 @@ def plain(tensor: Tensor, name: str) -> Tensor:
 def present_gradients(parameters: Mapping[str, Tensor], names: Sequence[str]) -> dict[str, Tensor]:
     """Return `.grad` of those of `names` that have one."""
     found = list(map(_GRADIENT, map(parameters.__getitem__, names)))
-    return dict(compress(zip(names, found, strict=True), map(operator.is_not, found, repeat(None))))
+    return dict(compress(zip(names, found, strict=True), are_present(found)))
 
 
 def dense_gradients(parameters: Mapping[str, Tensor], names: Sequence[str]) -> dict[str, Tensor]:
