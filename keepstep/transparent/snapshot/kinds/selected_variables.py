@@ -8,7 +8,14 @@ import gc
 import re
 import sys
 from collections import namedtuple
-from types import BuiltinFunctionType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
+from types import (
+    BuiltinFunctionType,
+    FunctionType,
+    GetSetDescriptorType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+)
 from typing import Any
 
 from keepstep.transparent.snapshot.modules import (
@@ -38,6 +45,8 @@ _DESCRIPTORS = (
     _CTYPES_FIELD,
     type(namedtuple("_Sample", "field").field),  # type: ignore[attr-defined]
 )
+# These have `__get__`, bound methods and partials since Python 3.13. But they hold a script's objects, as data does.
+_STATEFUL_CALLABLES = (MethodType, functools.partial, functools._lru_cache_wrapper)
 #: Keepstep's wrappers in classes, each with what the class itself had under that name, or None. A rank may have one
 #: that its replacement lacks, so snapshots and the census look through them.
 REPLACED_METHODS: dict[object, object] = {}
@@ -124,7 +133,7 @@ def _is_definition(name: str, value: object) -> bool:
     if type(value) is FunctionType:
         return value.__name__ == name
     is_descriptor = any("__get__" in namespace_of(base) for base in type(value).__mro__)
-    return is_descriptor and type(value) not in (functools.partial, functools._lru_cache_wrapper)
+    return is_descriptor and type(value) not in _STATEFUL_CALLABLES
 
 
 def methods_of(namespace: Any) -> list[FunctionType]:

@@ -55,6 +55,7 @@ RESTORED = {
         alone("copied part of a record"),
     ],
     "code": [
+        Piece("list", "item", "bound method", "special class attribute", made=(1,), shared=(1,)),
         alone("closure from a file"),
         alone("closure from exec"),
         alone("uncompiled closure"),
