@@ -325,6 +325,7 @@ test-pythons: $(PYTHONS:%=test-python-%)
 
 # Python 3.12 has the oldest supported PyTorch.
 test-python-%: python-%
+	KEEPSTEP_TEST_NEEDS="$(filter-out stored-checkpoints,$(KEEPSTEP_TEST_NEEDS))" \
 	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= build/python-$*/bin/python -m pytest --junitxml=$(JUNIT)/python-$*.xml \
 	  $(if $(filter 3.12,$*),tests/torch_versions/check_both_modes.py $(TORCH_UNIT_TESTS)) \
 	  tests/environments/check_interpreter.py tests/unit/agent/workers/test_process.py \
@@ -332,6 +333,8 @@ test-python-%: python-%
 	  tests/unit/transparent/process/test_clocks.py tests/unit/transparent/snapshot/test_histories.py tests/unit/patching/test_builtin_functions.py \
 	  tests/unit/transparent/snapshot/test_thread_effects.py tests/unit/worker/process/test_fast_checks.py \
 	  tests/unit/transparent/snapshot/test_random_heaps.py tests/unit/transparent/tensors/test_quiet_steps.py \
+	  tests/unit/transparent/snapshot/test_generated.py tests/transparent/test_generated.py tests/compat/test_checkpoints.py \
+	  'tests/suites/test_installed.py::TestGloo::test_passes_as_under_torchrun[replaced]' \
 	  $(foreach script,language files interpreter threads,'$(RESTORE_TEST)[$(script).py-$*]') \
 	  'tests/unit/transparent/snapshot/test_types.py::test_standard_types_are_restored_on_every_version[$*]'
 

@@ -70,6 +70,27 @@ def test_stored_checkpoint_resumes_and_survives_a_kill(
     assert (incident["resolution"], incident["steps_lost"]) == ("rebuilt", 0), console
 
 
+@pytest.mark.skipif(sys.version_info[:2] == (3, 11), reason="the checkpoints were recorded with this Python")
+@pytest.mark.integration
+@pytest.mark.timeout(2 * checkpoints.TIMEOUT_S + 20)
+@pytest.mark.parametrize("release", [releases()[1].name, releases()[-1].name], indirect=True)
+def test_another_python_resumes_only_the_model_aware_checkpoint(release: Path) -> None:
+    """A transparent checkpoint holds bytecode. Another PyTorch may round differently, so no losses are compared."""
+    results = {}
+    for name in ("model-aware", "transparent-ddp"):
+        folder, job = release / name, checkpoints.JOBS[name]
+        shutil.copy(release / job.command[0], folder)
+        shutil.rmtree(folder / "run", ignore_errors=True)
+        results[name] = checkpoints.run(folder, job, (), ())
+    code, console = results["model-aware"]
+    assert code == 0, console
+    baseline = (release / "model-aware/baseline0.txt").read_text().splitlines()
+    assert len(checkpoints.logged_steps(release / "model-aware")[0]) == len(baseline) - SAVED_STEP
+    code, console = results["transparent-ddp"]
+    assert code != 0 and "Python 3.11" in console, console
+    assert list(release.glob("transparent-ddp/checkpoints/step-*")), "the refusal has lost the checkpoint"
+
+
 def test_another_version_of_keepstep_is_not_a_change(
     stored_header: tuple[bytes, bytes], release: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -47,6 +47,7 @@ def main() -> int:
     if from_conda:
         # conda-forge's PyTorch brings its own NumPy.
         pins = [line for line in pins if not line.startswith("numpy=")]
+        requirements.append("expecttest")  # PyTorch's own tests import it
     elif args.requirements:
         requirements += [
             line for line in args.requirements.read_text().splitlines() if not line.startswith("#")
