@@ -7,6 +7,7 @@ import ctypes
 import mmap
 import os
 import resource
+import signal
 import sys
 import threading
 import time
@@ -273,6 +274,89 @@ def unequal_variable_is_reconciled(assignment):
     rank = join_a_peer_without(assignment)
     rank.wait()
     run_together([rank])
+
+
+# ---- what a peer's failure does ----
+
+LEAVE = {
+    "kill": lambda rank: os.kill(os.getpid(), signal.SIGKILL),
+    "exit": lambda rank: sys.exit(),
+    "exit_at_once": lambda rank: os._exit(0),
+    "abort": lambda rank: nccl.ncclCommAbort(rank.comm),
+    "revoke": lambda rank: nccl.ncclCommRevoke(rank.comm, 0),
+}
+ENDLESS_MS = 60_000
+
+
+def switch(name):
+    return ctypes.c_int64.in_dll(cuda, f"stub_{name}")
+
+
+def connect_with_child(node):
+    """Fork, and return the child's id and this process's rank. The child has rank 1, on `node`."""
+    child = os.fork()
+    os.environ["KEEPSTEP_NODE"] = "first" if child else node
+    rank = Rank(0 if child else 1)
+    rank.wait()
+    run_together([rank])
+    return child, rank
+
+
+def wait_for_transfer():
+    while not cuda.stub_is_transferring():
+        time.sleep(0.001)
+
+
+def report_error(child, rank, limit_s=None):
+    """Print the child's id, and the error with which this rank's GPU answers once the child has gone."""
+    os.waitpid(child, 0)
+    in_thread(rank.synchronize).join(limit_s)
+    print(child, cuda.cudaMalloc(byref(c_void_p()), PAGE), flush=True)
+    os._exit(0)
+
+
+def peer_leaves(how, moment, operation="all_reduce", node="first"):
+    child, rank = connect_with_child(node)
+    call = Rank.receive if child and operation == "send" else getattr(Rank, operation)
+    if child:
+        if moment == "waiting":
+            os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
+        call(rank)
+        report_error(child, rank, BLOCKED_S if moment == "waiting" else None)
+    if moment != "finished":
+        switch("transfer_ms").value = ENDLESS_MS
+    call(rank)
+    rank.wait()
+    if moment == "moving":
+        wait_for_transfer()
+    elif moment == "finished":
+        rank.synchronize()
+    else:
+        assert blocks(rank.synchronize)
+    LEAVE[how](rank)
+    os._exit(0)
+
+
+def peer_kills_itself_in_a_transfer():
+    child, rank = connect_with_child("first")
+    if child:
+        time.sleep(BLOCKED_S)  # the child must wait for this rank
+        rank.all_reduce()
+        report_error(child, rank)
+    switch("transfer_signal").value = signal.SIGKILL
+    run_together([rank])
+
+
+def all_ranks_are_killed_in_a_transfer():
+    child, rank = connect_with_child("first")
+    switch("transfer_ms").value = ENDLESS_MS
+    rank.all_reduce()
+    wait_for_transfer()
+    if child:
+        os.kill(child, signal.SIGSTOP)
+        os.waitpid(child, os.WUNTRACED)
+        os.killpg(0, signal.SIGKILL)
+    signal.pause()
 
 
 # ---- what CUDA does ----

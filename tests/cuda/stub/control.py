@@ -5,12 +5,17 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import dataclasses
+import os
+import signal
+import time
 from collections.abc import Iterator
 
 import torch
 
+from tests.cuda.stub.peer_faults import SWITCH
+
 ECC_ERROR, ILLEGAL_ADDRESS, DEVICE_ASSERT = 214, 700, 710  # cudaError_t
-NVLINK_ERROR, LAUNCH_FAILURE = 220, 719
+NVLINK_ERROR, CONTAINED, LAUNCH_FAILURE = 220, 226, 719
 NCCL_SYSTEM_ERROR, NCCL_REMOTE_ERROR = 2, 6  # ncclResult_t
 
 GARBAGE = 0x5A  # each byte that an aborted operation leaves behind, or passes to its peers
@@ -65,6 +70,26 @@ def break_gpu() -> None:
     """Like `inject_cuda_error`, but also for later processes of this job and node that use the current GPU."""
     library.stub_break_device()
     inject_cuda_error()
+
+
+def kill_in_next_transfer() -> None:
+    """Kill this process once it exchanges data with a peer on its node. That transfer lasts until the death."""
+    assert os.environ.get(SWITCH), f"needs {SWITCH}"
+    variable("transfer_signal").value = signal.SIGKILL
+
+
+def prolong_transfers(duration_s: float) -> None:
+    """Set how long this process's later transfers last, for all their ranks. 0 restores the default."""
+    assert os.environ.get(SWITCH), f"needs {SWITCH}"
+    variable("transfer_ms").value = int(1000 * duration_s)
+
+
+def wait_for_transfer(limit_s: float = 60.0) -> None:
+    """Return once this process exchanges data with a peer on its node. Use it after `prolong_transfers`."""
+    deadline_s = time.monotonic() + limit_s
+    while not library.stub_is_transferring():
+        assert time.monotonic() < deadline_s, "no transfer has begun"
+        time.sleep(0.001)
 
 
 def lose_next_collective() -> None:

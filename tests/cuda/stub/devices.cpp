@@ -83,7 +83,6 @@ cudaError_t check_device(int index) {
 
 // This file exists if the current GPU is broken. All nodes of all jobs share the folder.
 std::string broken_marker() {
-  auto variable = [](const char* name) { return std::string(getenv(name) ? getenv(name) : ""); };
   return variable("CUDA_STUB_DIR") + "/broken-" + variable("KEEPSTEP_JOB") + "-" + variable("KEEPSTEP_NODE") + "-" +
          std::to_string(physical_device());
 }
@@ -97,6 +96,11 @@ cudaError_t fail(cudaError_t error) { return last_error = error; }
 cudaError_t unsupported(const char* feature) {
   fprintf(stderr, "CUDA stub: %s is not implemented\n", feature);
   return fail(cudaErrorNotSupported);
+}
+
+std::string variable(const char* name) {
+  const char* value = getenv(name);
+  return value ? value : "";
 }
 
 int64_t memory_bytes() {

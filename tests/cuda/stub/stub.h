@@ -9,6 +9,7 @@
 #include <functional>
 #include <memory>
 #include <optional>
+#include <string>
 #include <vector>
 
 // Switches and counters. control.py documents them and accesses them by name.
@@ -16,7 +17,7 @@ using Variable = std::atomic<int64_t>;
 extern "C" {
 extern Variable stub_collective_ms, stub_copy_ms, stub_spin, stub_abort_waits, stub_launch_blocks;
 extern Variable stub_cuda_error, stub_collective_cuda_error, stub_lose_operation;
-extern Variable stub_failing_kernel, stub_nccl_bytes, stub_captured;
+extern Variable stub_failing_kernel, stub_nccl_bytes, stub_captured, stub_transfer_ms, stub_transfer_signal;
 extern Variable stub_host_waits, stub_synchronizations, stub_host_copies, stub_host_copy_bytes;
 extern Variable stub_kernels, stub_nccl_operations, stub_device_bytes, stub_pinned_bytes, stub_contexts;
 
@@ -52,11 +53,15 @@ cudaError_t fail(cudaError_t error);  // records the error for cudaGetLastError
 cudaError_t use_context();            // creates the current device's context and reports persistent errors
 cudaError_t persistent_error();
 cudaError_t unsupported(const char* feature);
+std::string variable(const char* name);  // of the environment; empty if unset
 int64_t memory_bytes();  // of each GPU
 int64_t free_bytes();
 bool has_one_queue();
 int current_device();
 int physical_device();  // of the current device, before CUDA_VISIBLE_DEVICES is applied
+
+// processes.cpp
+bool is_dead(pid_t pid);
 
 // streams.cpp
 struct Task {

@@ -232,7 +232,7 @@ ncclResult_t ncclSend(const void* input, size_t count, ncclDataType_t type, int 
     comm->await_delivery(tag, peer);
   };
   auto spoil = [=](const std::string& tag) { comm->post(tag, peer, std::string(bytes, kGarbage).data(), bytes); };
-  return launch({comm, stream, {for_sends(peer, comm->rank)}, new_tag, body, spoil});
+  return launch({comm, stream, {for_sends(peer, comm->rank)}, new_tag, body, spoil, comm->rank, peer});
 }
 
 ncclResult_t ncclRecv(void* output, size_t count, ncclDataType_t type, int peer, ncclComm_t comm,
@@ -243,7 +243,7 @@ ncclResult_t ncclRecv(void* output, size_t count, ncclDataType_t type, int peer,
   char* target = stub_host_address(output);
   auto body = [=](const std::string& tag) { comm->receive_into(tag, peer, target, bytes); };
   auto spoil = [=](const std::string&) { memset(target, kGarbage, bytes); };
-  return launch({comm, stream, {for_sends(peer, peer)}, new_tag, body, spoil});
+  return launch({comm, stream, {for_sends(peer, peer)}, new_tag, body, spoil, peer, comm->rank});
 }
 
 }  // extern "C"

@@ -15,6 +15,8 @@
 #include <thread>
 #include <utility>
 
+#include "../transfers.h"
+
 using namespace stub;
 namespace fs = std::filesystem;
 
@@ -59,12 +61,25 @@ ncclResult_t start_job(const std::set<ncclComm_t>& members, std::function<ncclRe
   return ncclInProgress;
 }
 
+Transfer transfer_of(const Operation& operation, const std::string& tag) {
+  ncclComm_t comm = operation.comm;
+  std::string name = fs::path(comm->path(tag, operation.sender, operation.receiver)).filename();
+  if (operation.sender < 0) return {comm, name, comm->size, comm->rank, comm->gpu};
+  return {comm, name, operation.sender == operation.receiver ? 1 : 2, comm->rank == operation.receiver, comm->gpu};
+}
+
 void execute(const Operation& operation, const std::string& tag, int64_t latency_ms) try {
+  Transfer transfer = transfer_of(operation, tag);
   auto due = std::chrono::steady_clock::now() + std::chrono::milliseconds(latency_ms);
   bool is_lost = stub_lose_operation.exchange(0);
   operation.comm->await([&] { return !is_lost && std::chrono::steady_clock::now() >= due; });
-  if (stub_collective_cuda_error) stub_cuda_error = stub_collective_cuda_error.load();
-  else operation.body(tag);
+  if (stub_collective_cuda_error) {
+    stub_cuda_error = stub_collective_cuda_error.load();
+    return;
+  }
+  transfer.arrive();
+  poll_until([&] { return transfer.is_over() || stub_cuda_error; });
+  if (!stub_cuda_error) operation.body(tag);
 } catch (Aborted) {
   if (!stub_cuda_error) operation.spoil(tag);
 }
@@ -238,6 +253,7 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t* handle, int size, ncclUniqueId i
   comm->prefix = fs::path(directory) / id.internal;
   comm->size = size;
   comm->rank = rank;
+  comm->gpu = physical_device();
   static const auto& forced = immortal<std::string>() = variable("NCCL_COMM_BLOCKING");  // overrides the caller
   comm->nonblocking = forced.empty() ? config && config->blocking == 0 : forced == "0";
   {
@@ -305,6 +321,7 @@ ncclResult_t ncclCommAbort(ncclComm_t comm) {
   ExclusiveCall call(comm);
   comm->freed = true;
   comm->aborted = true;
+  abort_transfers(comm);
   poll_until([&] { return !comm->running_jobs; });
   stub_nccl_bytes -= comm->buffer_bytes.exchange(0);
   if (stub_abort_waits) group.aborted.push_back(comm);
@@ -318,6 +335,7 @@ ncclResult_t ncclCommRevoke(ncclComm_t comm, int flags) {
   // NCCL frees the launch's job here, but keeps the pointer to it.
   if (comm->launcher != std::thread::id()) violation("a communicator was revoked during a launch");
   comm->aborted = true;
+  abort_transfers(comm);
   return ncclSuccess;
 }
 

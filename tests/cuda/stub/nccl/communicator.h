@@ -25,6 +25,7 @@ struct ncclComm {
   std::string prefix;  // of all its files
   int size = 0;
   int rank = 0;
+  int gpu = 0;
   bool nonblocking = false;
   std::atomic<ncclResult_t> state{ncclInProgress};
   std::atomic<bool> aborted{false};  // or revoked
@@ -87,6 +88,7 @@ struct Operation {
   std::function<std::string()> next_tag;  // called for each run, since a graph repeats the operation
   std::function<void(const std::string& tag)> body;
   std::function<void(const std::string& tag)> spoil;  // runs instead of the rest of `body` after an abort
+  int sender = -1, receiver = -1;                     // unless it is a collective
 };
 
 ncclResult_t begin_operation(ncclComm_t comm);  // if this succeeds, `launch` must follow
@@ -100,7 +102,6 @@ struct RankInfo {
   bool has_cumem;
 };
 
-std::string variable(const char* name);  // of the environment; empty if unset
 RankInfo describe_rank();
 ncclResult_t set_up(ncclComm_t comm, const RankInfo& own);       // waits for all ranks
 ncclResult_t connect(const std::vector<Operation>& operations);  // waits for the peers of new connections

@@ -25,11 +25,6 @@ ncclResult_t allocate_buffers(ncclComm_t comm) {
 
 }  // namespace
 
-std::string variable(const char* name) {
-  const char* value = getenv(name);
-  return value ? value : "";
-}
-
 RankInfo describe_rank() {
   // NCCL reads its numeric variables once in each process.
   static const bool connects_at_run_time = variable("NCCL_RUNTIME_CONNECT") != "0";
