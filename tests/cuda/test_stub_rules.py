@@ -61,6 +61,8 @@ def test_forbidden_call_ends_the_process(tmp_path: Path, case: str, rule: str) -
         "unequal_variable_is_reconciled NCCL_CUMEM_ENABLE=0",
         "freeing_waits_for_the_device",
         "registered_ranges_are_separate",
+        "the_driver_opens_a_kernels_file",
+        "forked_children_keep_a_dead_ranks_memory",
     ],
 )
 def test_rule_holds(tmp_path: Path, case: str) -> None:

@@ -15,6 +15,7 @@ from ctypes import byref, c_size_t, c_void_p
 
 SUCCESS, CUDA_ERROR, INVALID_ARGUMENT, IN_PROGRESS = 0, 1, 4, 7  # ncclResult_t
 INVALID_VALUE, ALREADY_REGISTERED = 1, 712  # cudaError_t
+INVALID_IMAGE, FILE_NOT_FOUND = 200, 301  # CUresult
 INT32, FLOAT32 = 2, 7
 SUM, MAX = 0, 2
 BLOCKED_S = 0.2  # how long to watch a call that must not complete
@@ -383,6 +384,38 @@ def registered_ranges_are_separate():
     source = allocate(TWO_PAGES.value)
     assert cuda.cudaMemcpyAsync(HOST_MEMORY, source, PAGE, 0, None) == SUCCESS
     assert cuda.cudaMemcpyAsync(HOST_MEMORY, source, TWO_PAGES, 0, None) == INVALID_VALUE
+
+
+def the_driver_opens_a_kernels_file():
+    path = os.path.join(os.environb[b"CUDA_STUB_DIR"], b"kernel.cubin")
+
+    def load():
+        handle = byref(c_void_p())
+        return {cuda.cuModuleLoad(handle, path), cuda.cuLibraryLoadFromFile(handle, path, 0, 0, 0, 0, 0, 0)}
+
+    assert load() == {FILE_NOT_FOUND}
+    with open(path, "wb", buffering=0) as file:
+        assert load() == {INVALID_IMAGE}
+        file.write(b"code")
+    assert load() == {SUCCESS}
+
+
+def forked_children_keep_a_dead_ranks_memory():
+    os.environ |= {"KEEPSTEP_JOB": "job", "CUDA_STUB_MEMORY_BYTES": str(100 << 20)}
+    reader, writer = os.pipe()
+    if (rank := os.fork()) == 0:
+        os.close(writer)
+        cuda.cudaFree(allocate(30 << 20))
+        if os.fork() == 0:
+            os.read(reader, 1)
+        else:
+            allocate(60 << 20)
+        os._exit(0)
+    os.waitpid(rank, 0)
+    assert not allocate(41 << 20) and allocate(40 << 20)
+    os.close(writer)
+    while not allocate(60 << 20):
+        time.sleep(0.01)
 
 
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))

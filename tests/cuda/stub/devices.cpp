@@ -81,10 +81,10 @@ cudaError_t check_device(int index) {
   return cudaSuccess;
 }
 
-// This file exists if the current GPU is broken. All nodes of all jobs share the folder.
-std::string broken_marker() {
-  return variable("CUDA_STUB_DIR") + "/broken-" + variable("KEEPSTEP_JOB") + "-" + variable("KEEPSTEP_NODE") + "-" +
-         std::to_string(physical_device());
+// Names a file about the current GPU. All nodes of all jobs share the folder.
+std::string gpu_path(const std::string& subject) {
+  return variable("CUDA_STUB_DIR") + "/" + subject + "-" + variable("KEEPSTEP_JOB") + "-" + variable("KEEPSTEP_NODE") +
+         "-" + std::to_string(physical_device());
 }
 
 CUresult unsupported_driver_call() { return CUDA_ERROR_NOT_SUPPORTED; }
@@ -108,7 +108,10 @@ int64_t memory_bytes() {
   return value ? atoll(value) : int64_t{80} << 30;
 }
 
-int64_t free_bytes() { return std::max<int64_t>(0, memory_bytes() - stub_device_bytes - stub_nccl_bytes); }
+int64_t free_bytes() {
+  return std::max<int64_t>(0, memory_bytes() - stub_device_bytes - stub_nccl_bytes - bytes_of_dead_processes());
+}
+
 bool has_one_queue() { return driver().has_one_queue; }
 int current_device() { return device; }
 int physical_device() { return driver().visible[device]; }
@@ -151,11 +154,13 @@ cudaError_t cudaSetDevice(int index) {
   device = index;
   int64_t context = int64_t{1} << physical_device();
   bool is_new = !(stub_contexts.fetch_or(context) & context);
-  if (is_new && !access(broken_marker().c_str(), F_OK)) stub_cuda_error = cudaErrorECCUncorrectable;
+  if (is_new && !access(gpu_path("broken").c_str(), F_OK)) stub_cuda_error = cudaErrorECCUncorrectable;
+  // Processes outside a job may belong to different tests.
+  if (is_new && getenv("KEEPSTEP_JOB")) open_context_file(gpu_path("contexts"));
   return cudaSuccess;
 }
 
-void stub_break_device() { close(creat(broken_marker().c_str(), 0600)); }
+void stub_break_device() { close(creat(gpu_path("broken").c_str(), 0600)); }
 
 cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int index) {
   TRY(check_device(index));

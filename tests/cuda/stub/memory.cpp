@@ -30,7 +30,10 @@ struct Allocation {
 auto& mutex = immortal<std::mutex>();
 auto& allocations = immortal<std::map<const void*, Allocation, std::greater<>>>();
 
-Variable& usage(cudaMemoryType type) { return type == cudaMemoryTypeDevice ? stub_device_bytes : stub_pinned_bytes; }
+void add_usage(cudaMemoryType type, int64_t bytes) {
+  (type == cudaMemoryTypeDevice ? stub_device_bytes : stub_pinned_bytes) += bytes;
+  if (type == cudaMemoryTypeDevice) record_device_bytes();
+}
 
 Allocation find(const void* pointer) {
   std::lock_guard lock(mutex);
@@ -55,7 +58,7 @@ cudaError_t track(cudaMemoryType type, void* address, void* data, size_t bytes) 
   if (address == MAP_FAILED || data == MAP_FAILED) return fail(cudaErrorMemoryAllocation);
   std::lock_guard lock(mutex);
   allocations[address] = {type, static_cast<char*>(address), static_cast<char*>(data), bytes, current_device()};
-  usage(type) += bytes;
+  add_usage(type, bytes);
   return cudaSuccess;
 }
 
@@ -64,7 +67,7 @@ cudaError_t untrack(cudaMemoryType type, void* pointer) {
   auto found = allocations.find(pointer);
   if (found == allocations.end() || found->second.type != type || found->second.is_reservation)
     return fail(cudaErrorInvalidValue);
-  usage(type) -= found->second.bytes;
+  add_usage(type, -found->second.bytes);
   allocations.erase(found);
   return cudaSuccess;
 }
@@ -109,10 +112,10 @@ struct PhysicalMemory {
   void* data;
   size_t bytes;
 
-  PhysicalMemory(void* data, size_t bytes) : data(data), bytes(bytes) { stub_device_bytes += bytes; }
+  PhysicalMemory(void* data, size_t bytes) : data(data), bytes(bytes) { add_usage(cudaMemoryTypeDevice, bytes); }
   ~PhysicalMemory() {
     munmap(data, bytes);
-    stub_device_bytes -= bytes;
+    add_usage(cudaMemoryTypeDevice, -bytes);
   }
 };
 

@@ -6,6 +6,7 @@
 
 #include <algorithm>
 #include <atomic>
+#include <filesystem>
 #include <functional>
 #include <memory>
 #include <optional>
@@ -62,6 +63,9 @@ int physical_device();  // of the current device, before CUDA_VISIBLE_DEVICES is
 
 // processes.cpp
 bool is_dead(pid_t pid);
+void open_context_file(const std::filesystem::path& gpu_folder);  // forked children inherit it
+void record_device_bytes();                                       // after each change
+int64_t bytes_of_dead_processes();                                // on this GPU, which their children keep allocated
 
 // streams.cpp
 struct Task {
