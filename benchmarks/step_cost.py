@@ -1,8 +1,8 @@
 """The time that Keepstep would add to a healthy step on GPUs, modelled from real host work. It needs no GPU.
 
 Narrow models train on two CPU ranks under torchrun and in both modes, and their launch times feed a simulated queue
-of kernels. The part `shard` runs a mirror on the CUDA stub, with the tensor sizes of a 7B model's shard.
-benchmarks/README.md has the method. A full run takes about 7 minutes on two cores, and a quick one about 2.
+of kernels. The part `shard` runs mirrors on the CUDA stub, with the tensor sizes of a 7B model's shard, and of two
+DDP jobs whose replicas share one. benchmarks/README.md has the method. A full run takes about 7 minutes on two cores, and a quick one about 2.
 
 `--only PART...` runs some of vision, llama_ddp, llama_fsdp and shard. `fsdp_7b_added` needs the last two.
 """
@@ -46,7 +46,7 @@ def shortened(workload: QueuedWorkload) -> QueuedWorkload:
 
 
 def shard_figures(folder: Path, steps: int) -> dict[str, float]:
-    print(f"counting {steps} steps of a 7B shard's mirror on the CUDA stub", flush=True)
+    print(f"counting {steps} steps of each mirror on the CUDA stub", flush=True)
     result = folder / "shard.json"
     run_on_stub("benchmarks.workloads.mirrored_shard", str(steps), str(result))
     return dict(json.loads(result.read_text()))

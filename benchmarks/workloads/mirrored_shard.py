@@ -1,5 +1,6 @@
-"""Counts and times a mirror's work for one of eight FSDP2 shards of a 7B Llama. Part of step_cost.py, on the CUDA stub.
+"""Counts and times a mirror's work on the CUDA stub. Part of step_cost.py.
 
+The mirrored ranks are one of eight FSDP2 shards of a 7B Llama, and the owners of the shared mirrors of two DDP jobs.
 `python -m benchmarks.workloads.mirrored_shard STEPS FILE` writes the figures to a JSON file. The mirror is the real
 one, and the tensors have their real sizes, which decide its path. Kernels are skipped, and what it sends is discarded.
 """
@@ -38,18 +39,56 @@ from keepstep.worker.mirror.transport.client import MirrorClient
 from keepstep.worker.mirror.transport.delay import MirrorTraffic
 from keepstep.worker.tensors.device_budget import budget_of
 
+Shape = tuple[int, ...]
+
 RANKS = 8
-LAYERS = 32
-WIDTH = 4096
-INNER = 11008
-VOCABULARY = 32000
-LAYER_SHAPES: list[tuple[int, ...]] = (
-    [(WIDTH, WIDTH)] * 4 + [(INNER, WIDTH)] * 2 + [(WIDTH, INNER)] + [(WIDTH,)] * 2
-)
-ROOT_SHAPES: list[tuple[int, ...]] = [(VOCABULARY, WIDTH), (WIDTH,), (VOCABULARY, WIDTH)]
-COMPUTE_S = 1.0  # of forward and backward
+HOST_BYTES_PER_S = 20e9  # from a GPU to its host's memory, as in docs/reference/deployment/sizing-formulas.md
 WARM_UP_STEPS = 6  # the mirror tries its replay in the first updates, and learns when gradients are final
 CHECKS = ((Fingerprinter, "take"), (PendingFingerprints, "read"), (GradientLog, "finish"))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MirroredModel:
+    """A model's parameters by module, in float32. Forward and backward take `compute_s`."""
+
+    modules: list[list[Shape]]
+    compute_s: float
+    is_sharded: bool
+    optimizer: Callable[[list[nn.Parameter]], torch.optim.Optimizer]
+
+
+def llama(*, layers: int, width: int, inner: int, is_sharded: bool) -> MirroredModel:
+    layer: list[Shape] = [*[(width, width)] * 4, *[(inner, width)] * 2, (width, inner), (width,), (width,)]
+    root: list[Shape] = [(32000, width), (width,), (32000, width)]
+    optimizer = functools.partial(torch.optim.AdamW, fused=True)
+    return MirroredModel(
+        modules=[root, *[layer] * layers], compute_s=1.0, is_sharded=is_sharded, optimizer=optimizer
+    )
+
+
+def resnet50() -> MirroredModel:
+    def normalized(outputs: int, inputs: int, size: int) -> list[Shape]:
+        return [(outputs, inputs, size, size), (outputs,), (outputs,)]
+
+    modules = [normalized(64, 3, 7)]
+    inputs = 64
+    for width, blocks in ((64, 3), (128, 4), (256, 6), (512, 3)):
+        for index in range(blocks):
+            block = (
+                normalized(width, inputs, 1) + normalized(width, width, 3) + normalized(4 * width, width, 1)
+            )
+            modules.append(block if index else block + normalized(4 * width, inputs, 1))
+            inputs = 4 * width
+    modules.append([(1000, inputs), (1000,)])
+    optimizer = functools.partial(torch.optim.SGD, lr=0.1, momentum=0.9, foreach=True)
+    return MirroredModel(modules=modules, compute_s=0.1, is_sharded=False, optimizer=optimizer)
+
+
+MODELS = {
+    "shard": llama(layers=32, width=4096, inner=11008, is_sharded=True),
+    "shared_vision": resnet50(),
+    "shared_llama": llama(layers=16, width=2048, inner=5504, is_sharded=False),
+}
 
 
 class DiscardingAgent:
@@ -164,18 +203,19 @@ class MirrorMeter:
         self._since_s = self._clock.cpu_s()
 
 
-class ShardedRank:
+class MirroredRank:
     """A training loop that calls its mirror as transparent mode does, or else as model-aware mode does."""
 
-    def __init__(self, meter: MirrorMeter, *, is_transparent: bool) -> None:
+    def __init__(self, meter: MirrorMeter, model: MirroredModel, *, is_transparent: bool) -> None:
         self._meter = meter
+        self._model = model
         self._mesh = dist.init_device_mesh("cuda", (RANKS,))
         self._modules = [
-            [nn.Parameter(self._sharded(torch.empty(_local(shape), device="cuda"))) for shape in shapes]
-            for shapes in (ROOT_SHAPES, *[LAYER_SHAPES] * LAYERS)
+            [nn.Parameter(self._placed(torch.empty(self._local(shape), device="cuda"))) for shape in shapes]
+            for shapes in model.modules
         ]
         self._parameters = [parameter for module in self._modules for parameter in module]
-        self._optimizer = torch.optim.AdamW(self._parameters, fused=True)
+        self._optimizer = model.optimizer(self._parameters)
         self._is_transparent = is_transparent
         self._lineage = Lineage()
         self.agent = DiscardingAgent()
@@ -186,19 +226,23 @@ class ShardedRank:
             collectives=lambda: 0,
             on_change=lambda _: None,
             resumes_script=is_transparent,
+            # DDP averages a gradient after its hook has run, so its mirror learns to send only at the barrier.
+            during_backward=model.is_sharded,
         )
         self.mirror.assign("node", 0, 0)
         self.mirror.begin_step(self._lineage)
 
     @property
     def gradient_bytes(self) -> int:
-        return sum(parameter.nbytes for parameter in self._parameters) // RANKS
+        return sum(
+            self._local(parameter.shape).numel() * parameter.itemsize for parameter in self._parameters
+        )
 
     def train(self) -> StepCounts:
         """Run from the end of one backward pass to the end of the next, where the script reads its loss."""
         step = self._meter.step = StepCounts()
         self._update()
-        self._meter.launch_for_script(FORWARD_SHARE * COMPUTE_S)
+        self._meter.launch_for_script(FORWARD_SHARE * self._model.compute_s)
         self.backward()
         self._meter.launch_for_script(0.0, is_awaited=True)
         return step
@@ -206,12 +250,12 @@ class ShardedRank:
     def backward(self) -> None:
         """Like FSDP2, make each module's gradients views of one new buffer, and call the parameters' hooks."""
         for module in reversed(self._modules):
-            self._meter.launch_for_script(BACKWARD_SHARE * COMPUTE_S / len(self._modules))
-            shapes = [_local(parameter.shape) for parameter in module]
+            self._meter.launch_for_script(BACKWARD_SHARE * self._model.compute_s / len(self._modules))
+            shapes = [self._local(parameter.shape) for parameter in module]
             sizes = [shape.numel() for shape in shapes]
             pieces = torch.empty(sum(sizes), device="cuda").split(sizes)
             for parameter, piece, shape in zip(module, pieces, shapes, strict=True):
-                parameter.grad = self._sharded(piece.view(shape))
+                parameter.grad = self._placed(piece.view(shape))
                 for hook in (parameter._post_accumulate_grad_hooks or {}).values():
                     hook(parameter)
 
@@ -228,18 +272,19 @@ class ShardedRank:
         self.mirror.begin_step(self._lineage)
         self._optimizer.zero_grad()
 
-    def _sharded(self, local: Tensor) -> DTensor:
-        return DTensor.from_local(local, self._mesh, [Shard(0)])
+    def _placed(self, local: Tensor) -> Tensor:
+        return DTensor.from_local(local, self._mesh, [Shard(0)]) if self._model.is_sharded else local
+
+    def _local(self, shape: Iterable[int]) -> torch.Size:
+        rows, *others = shape
+        return torch.Size([rows // RANKS if self._model.is_sharded else rows, *others])
 
 
-def _local(shape: Iterable[int]) -> torch.Size:
-    rows, *others = shape
-    return torch.Size([rows // RANKS, *others])
-
-
-def shard_figures(meter: MirrorMeter, steps: int, *, is_transparent: bool) -> dict[str, float]:
+def mirror_figures(
+    meter: MirrorMeter, model: MirroredModel, steps: int, *, is_transparent: bool
+) -> dict[str, float]:
     """Return the means per step. `lost_ms` is the time that the mirror adds to a step on the queue."""
-    rank = ShardedRank(meter, is_transparent=is_transparent)
+    rank = MirroredRank(meter, model, is_transparent=is_transparent)
     rank.backward()
     for _ in range(WARM_UP_STEPS):
         rank.train()
@@ -255,11 +300,16 @@ def shard_figures(meter: MirrorMeter, steps: int, *, is_transparent: bool) -> di
         for part in ("checks", "mirror")
         for unit in ("ms", "kernels", "waits", "gb", "device_ms")
     ]
-    return {name: statistics.fmean(step.totals[name] for step in counts) for name in names} | {
+    figures = {name: statistics.fmean(step.totals[name] for step in counts) for name in names} | {
         "lost_ms": statistics.fmean(lost_ms),
         "slowest_lost_ms": max(lost_ms),
         "sent_gb": rank.agent.sent_bytes / steps / 1e9,
     }
+    if not model.is_sharded:
+        # The update waits until the gradients have reached the host. The bases are copied while the next step runs.
+        figures["transfer_ms"] = 1000 * rank.gradient_bytes / HOST_BYTES_PER_S
+        figures["added"] = (figures["lost_ms"] + figures["transfer_ms"]) / 1000 / model.compute_s
+    return figures
 
 
 def main(steps: int, output: Path) -> None:
@@ -267,9 +317,10 @@ def main(steps: int, output: Path) -> None:
     dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=RANKS)
     meter = MirrorMeter()
     figures = {
-        f"{prefix}{name}": value
-        for prefix, is_transparent in (("shard_", True), ("shard_aware_", False))
-        for name, value in shard_figures(meter, steps, is_transparent=is_transparent).items()
+        f"{job}_{mode}{name}": value
+        for job, model in MODELS.items()
+        for mode, is_transparent in (("", True), ("aware_", False))
+        for name, value in mirror_figures(meter, model, steps, is_transparent=is_transparent).items()
     }
     output.write_text(json.dumps(figures, indent=2))
 

@@ -33,6 +33,7 @@ from keepstep.agent.logs.console import ConsoleRouter
 from keepstep.agent.memory_writer import MemoryWriter
 from keepstep.agent.metrics import create_metrics_listener
 from keepstep.agent.network import serve_prober
+from keepstep.agent.nvlink import nvlink_labels
 from keepstep.agent.peers.bandwidth import BandwidthService
 from keepstep.agent.peers.service import PeerService
 from keepstep.agent.rpc import RpcHandlers
@@ -58,6 +59,7 @@ from keepstep.core.detection.hangs import Suspicion
 from keepstep.core.devices import gpu_name, visible_devices
 from keepstep.core.events import Event, StorageFailed, UsageRejected, WorkerExited, WorkerFinished
 from keepstep.core.process_status import describe_status
+from keepstep.core.state.nodes import NVLINK_LABEL
 from keepstep.errors import ProtectionError, UsageError, WireError
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
 from keepstep.inputs.storage_errnos import STORAGE_ERRNOS, TRANSIENT_ERRNOS
@@ -98,6 +100,7 @@ class Agent:
 
     def __init__(self, config: AgentConfig) -> None:
         self._config = config
+        self._labels = dict(config.labels)
         self._notify = config.log_line or (lambda text, level: None)
         self._spec: JobSpec | None = None
         self._dirs = RuntimeDirs()
@@ -215,6 +218,8 @@ class Agent:
         self._logs.thread.start()
         try:
             await self._adopt_previous()
+            if NVLINK_LABEL not in self._labels:
+                self._labels |= await nvlink_labels()
             await result_within(STARTUP_WAIT_S, cleanup.remove_stale)
             socket = await self._open_socket()
             await self._peers.open(self._controller.send)
@@ -354,7 +359,7 @@ class Agent:
             instance=process_instance(),
             control_address=self._config.control_address,
             advertise=self._config.advertise,
-            labels=self._config.labels,
+            labels=self._labels,
             peer=self._peers.address,
             fills=self._backfill.reported_runs,
             mirrors=tuple(self._peers.mirrors.store.usage()),

@@ -87,7 +87,9 @@ def _mirrors(summary: Mapping[str, Any], rows: Sequence[Mapping[str, Any]]) -> T
     for row in sorted(rows, key=lambda row: row["mirror"] == "covered")[:MAX_ROWS]:
         note = f"still on {row['covered_on']}" if row["covered_on"] not in (None, row["mirror_node"]) else ""
         note = row["mirror_reason"] or note
-        if row["covered_on"] and row["covered_on"] == row["node"]:
+        if (owner := row.get("mirror_owner")) is not None:
+            note = f"by the mirror of rank {owner}"
+        if row["covered_on"] and row["rank"] in summary["local_ranks"]:
             note = "; ".join(filter(None, ("except for a lost host", note)))
         sizes = (size(row[key]) if row[key] else "" for key in ("mirror_bytes", "step_bytes"))
         drawn.add_row(

@@ -389,8 +389,9 @@ SETTINGS = (
         default_text=WORKER_DEFAULTS.redundancy,
         description="Which ranks are mirrored into host memory: mirror (all), off, auto (those whose state "
         "has no replica on another node, if memory allows), or local (the same ranks, each on its own node, "
-        "which needs no network but does not cover a lost host). With checkpoints, auto makes mirrors local "
-        "while the network delays the steps.",
+        "which needs no network but does not cover a lost host). Replicas that share NVLink share one mirror. "
+        "With checkpoints, auto makes mirrors local while the network delays the steps, and gives up a shared "
+        "one that adds over 2%.",
         failover=True,
         worker_field="redundancy",
     ),

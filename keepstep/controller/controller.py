@@ -567,8 +567,9 @@ class Controller:
 
     async def _on_agent_event(self, link: AgentLink, event: evt.Event) -> None:
         self._admission.check(link.node, event)
-        if isinstance(event, HealthSeen) and event.overhead is not None:
-            self.overhead.add(link.node, event.overhead)
+        timed = event.overhead if isinstance(event, HealthSeen) else None
+        if timed is not None and (window := self.overhead.add(link.node, timed)) is not None:
+            self._put(evt.OverheadMeasured(window=window))
         events = self.health.on_report(link.node, event) if isinstance(event, HealthSeen) else [event]
         for item in events:
             await self._batcher.submit(item)

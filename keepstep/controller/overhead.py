@@ -1,4 +1,4 @@
-"""Combines the nodes' measurements into the job's overhead. No decision depends on it.
+"""Combines the nodes' measurements into the job's overhead.
 
 Ranks wait for each other in every step. They all take their snapshots and write their mirrors at once, so the job
 is delayed by the rank that needs longest. A drill pauses one rank at a time, so the pauses of all ranks add up.
@@ -51,16 +51,18 @@ class JobOverhead:
         self._remedy: str | None = None
         self._has_logged = False
 
-    def add(self, node: str, timed: OverheadTimed) -> None:
-        """Count a node's report."""
+    def add(self, node: str, timed: OverheadTimed) -> OverheadTimed | None:
+        """Count a node's report. Returns the window that this has ended, if any."""
         if not timed.is_plausible:
-            return
+            return None
         # A window ends only when a full node reports again, because the others have reported their part by then.
         so_far = self._window.get(node)
+        ended = None
         if so_far is not None and so_far.steps >= WINDOW_STEPS and so_far.steps_s >= WINDOW_S:
-            self._close_window()
+            ended = self._close_window()
             so_far = None
         self._window[node] = timed if so_far is None else so_far + timed
+        return ended
 
     def body(self) -> dict[str, Any] | None:
         """Return the key `overhead` of the status, which is None until a step has been measured."""
@@ -78,7 +80,7 @@ class JobOverhead:
         }
         return with_added_time(measured)
 
-    def _close_window(self) -> None:
+    def _close_window(self) -> OverheadTimed:
         latest = OverheadTimed.of_concurrent(self._window.values())
         is_first = not self._closed.steps
         self._closed += latest
@@ -88,6 +90,7 @@ class JobOverhead:
         if self._remedy is not None and not self._has_logged:
             self._has_logged = True
             self._log_line(str(self._advice(self._closed)), "warning")
+        return latest
 
     def _choose_remedy(self, latest: OverheadTimed) -> str | None:
         """Name the main cause and a cheaper set-up, if the whole job's overhead is high and the latest one is too."""

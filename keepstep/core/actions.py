@@ -218,12 +218,13 @@ class Announce:
             has none.
         ahead: The switch is planned, so workers enter the generation only when the commit barrier signals it.
         second_keepers: Node -> its second backup node, where there is one.
-        mirrors: Rank -> the node whose agent holds its mirror. Other ranks are not mirrored.
+        mirrors: Rank -> the node whose agent holds its mirror. Other ranks write no mirror.
         mirrors_pending: Which ranks are mirrored will be decided once all have described their state.
         fresh_since: The last generation that started all ranks, for nodes that joined later or missed it.
         workload: The ranks' largest measurements, by which a new worker scales its timeouts.
         hosts: The first of several consecutive ranks -> the node that runs them.
         former_mirrors: Rank -> the node whose copy covers it, until the one in `mirrors` is complete.
+        mirror_owners: Rank without a mirror of its own -> the replica whose mirror it shares.
     """
 
     generation: Generation
@@ -238,6 +239,7 @@ class Announce:
     workload: Workload = field(default_factory=Workload)
     hosts: Mapping[int, str] = field(default_factory=dict)
     former_mirrors: Mapping[int, str] = field(default_factory=dict)
+    mirror_owners: Mapping[int, int] = field(default_factory=dict)
 
     def backups_of(self, node: str) -> dict[str, str]:
         """Return the address of each backup node of `node`."""

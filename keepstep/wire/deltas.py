@@ -15,6 +15,7 @@ from keepstep.errors import WireError
 from keepstep.wire.messages import AnnounceChange
 
 _Key = TypeVar("_Key", int, str)
+_Value = TypeVar("_Value", int, str)
 
 
 def change_between(old: Announce, new: Announce) -> AnnounceChange | None:
@@ -49,6 +50,8 @@ def change_between(old: Announce, new: Announce) -> AnnounceChange | None:
         hosts_gone=tuple(old.hosts.keys() - new.hosts.keys()),
         former_mirrors=_different(old.former_mirrors, new.former_mirrors),
         former_mirrors_gone=tuple(old.former_mirrors.keys() - new.former_mirrors.keys()),
+        mirror_owners=_different(old.mirror_owners, new.mirror_owners),
+        mirror_owners_gone=tuple(old.mirror_owners.keys() - new.mirror_owners.keys()),
     )
 
 
@@ -85,16 +88,19 @@ def apply_change(old: Announce | None, change: AnnounceChange) -> Announce:
         workload=change.workload,
         hosts=_merged(old.hosts, change.hosts, change.hosts_gone),
         former_mirrors=_merged(old.former_mirrors, change.former_mirrors, change.former_mirrors_gone),
+        mirror_owners=_merged(old.mirror_owners, change.mirror_owners, change.mirror_owners_gone),
     )
 
 
-def _different(old: Mapping[_Key, str], new: Mapping[_Key, str]) -> dict[_Key, str]:
+def _different(old: Mapping[_Key, _Value], new: Mapping[_Key, _Value]) -> dict[_Key, _Value]:
     if old is new:
         return {}
     return {key: value for key, value in new.items() if old.get(key) != value}
 
 
-def _merged(old: Mapping[_Key, str], new: Mapping[_Key, str], gone: tuple[_Key, ...]) -> dict[_Key, str]:
+def _merged(
+    old: Mapping[_Key, _Value], new: Mapping[_Key, _Value], gone: tuple[_Key, ...]
+) -> dict[_Key, _Value]:
     merged = {**old, **new}
     for key in gone:
         merged.pop(key, None)

@@ -13,7 +13,7 @@ from keepstep.core.message import message
 from keepstep.core.timeouts import Workload
 from keepstep.core.worker.settings import WorkerSettings
 
-PROTOCOL_VERSION = 21
+PROTOCOL_VERSION = 22
 WHOLE = "whole"  # requests a replay log that includes the first steps; see Fetch
 NEWEST = "newest"  # requests a rank's newest state record, whatever its lineage; see Fetch
 
@@ -367,6 +367,8 @@ class AnnounceChange:
     hosts_gone: tuple[int, ...] = ()
     former_mirrors: Mapping[int, str] = field(default_factory=dict)
     former_mirrors_gone: tuple[int, ...] = ()
+    mirror_owners: Mapping[int, int] = field(default_factory=dict)
+    mirror_owners_gone: tuple[int, ...] = ()
 
 
 @message("Ask")

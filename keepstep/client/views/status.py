@@ -285,6 +285,7 @@ def summary_lines(status: Mapping[str, Any], flags: str = "") -> list[str]:
     if (mirrors := status.get("mirrors")) and (mirrors["covered"] or mirrors["uncovered_ranks"]):
         lines.append(_mirrors_line(mirrors))
     lines += _local_mirror_lines(status)
+    lines += _nvlink_lines(status)
     if len(followers := status.get("deputies") or ()) > 1:
         lines.append(f"if the controller fails, one of {', '.join(followers)} will replace it")
     lines += [_migration_line(move) for move in status.get("moves") or ()]
@@ -307,6 +308,8 @@ def risk_lines(status: Mapping[str, Any]) -> list[str]:
         lines.append(_mirrors_line(mirrors))
     if len(status.get("nodes") or ()) > 1:  # nobody expects a job to survive its only host
         lines += _local_mirror_lines(status)
+    if ((mirrors or {}).get("nvlink") or {}).get("exposed_ranks"):
+        lines += _nvlink_lines(status)
     if (verification := status.get("verification")) and not verification["verified"]:
         lines.append(mode_line(status))
     lines += status.get("notices") or ()
@@ -338,6 +341,26 @@ def _local_mirror_lines(status: Mapping[str, Any]) -> list[str]:
         lines.append(
             f"mirrors are local because the network added {slow['delay_percent']}% to each step; "
             f"it is tried again in {slow['retry_in_s'] / 60:.0f} min"
+        )
+    return lines
+
+
+def _nvlink_lines(status: Mapping[str, Any]) -> list[str]:
+    """Say whether the job would survive a failure that spreads to all replicas of a shard."""
+    if not (nvlink := (status.get("mirrors") or {}).get("nvlink")):
+        return []
+    if exposed := nvlink["exposed_ranks"]:
+        lines = [
+            f"replicas that share NVLink ({name_ranks(exposed)}) cover the failure of one of them, "
+            "but not one that spreads over NVLink"
+        ]
+    else:
+        lines = ["replicas that share NVLink have a mirror, which covers their failing together"]
+    if nvlink["overhead"] is not None:
+        result = "is local" if nvlink["stage"] == "local" else "was given up"
+        lines.append(
+            f"their mirror {result} because it added {format_overhead(nvlink['overhead'])} to each step; "
+            f"it is tried again in {nvlink['retry_in_s'] / 60:.0f} min"
         )
     return lines
 

@@ -57,6 +57,13 @@ class NetworkRated(Event):
     impaired: Mapping[str, float]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OverheadMeasured(Event):
+    """The controller has combined the nodes' reports on a window of steps."""
+
+    window: OverheadTimed
+
+
 @message("ComputeTimed")
 class ComputeTimed:
     """A rank's recent compute time per step, excluding time spent waiting for other ranks.

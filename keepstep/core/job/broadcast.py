@@ -75,6 +75,7 @@ def build_announcement(state: JobState, reason: str) -> Announce:
         workload=replace(measured, step_s=state.moves.step_timer.step_s or measured.step_s),
         hosts=state.rank_hosts(),
         former_mirrors=dict(state.mirrors.former_nodes),
+        mirror_owners=state.mirrors.owners(),
     )
 
 
@@ -114,6 +115,7 @@ def broadcast_changes(state: JobState, now_s: float) -> None:
         _sweep_idle_nodes(state, now_s)
         changed = known is not None and _mirrors_of(known) != (
             state.mirrors.assigned(),
+            state.mirrors.owners(),
             decision_pending(state),
         )
         if broadcast.due_s is None and (changed or _can_add_backup_nodes(state)):
@@ -176,6 +178,6 @@ def _same_contents(one: Announce, other: Announce) -> bool:
     )
 
 
-def _mirrors_of(announcement: Announce) -> tuple[Mapping[int, str], bool]:
+def _mirrors_of(announcement: Announce) -> tuple[Mapping[int, str], Mapping[int, int], bool]:
     """Return the mirror fields as a tuple, which compares an unchanged mapping by identity."""
-    return announcement.mirrors, announcement.mirrors_pending
+    return announcement.mirrors, announcement.mirror_owners, announcement.mirrors_pending

@@ -23,7 +23,7 @@ from keepstep.core.state.incident import ITEM_NOTE, incident_from_body
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.nodes import UNDATED, AgentConnectionState, NodeState
-from keepstep.core.state.protection.mirrors import MirrorLocality
+from keepstep.core.state.protection.mirrors import MirrorLocality, MirrorSharing
 from keepstep.core.state.protection.rehearsal import Rehearsal
 from keepstep.core.state.protection.script_restarts import ScriptRestarts
 from keepstep.core.state.scheduling.backfill import backfill_from_body
@@ -140,8 +140,8 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             state.recovery.in_place[int(body["worker"])] = (
                 None if body["successor"] is None else int(body["successor"])
             )
-        case "uses_gpus" if state.config.replace_unit == "auto":
-            state.members.keep_nodes_whole()
+        case "uses_gpus":
+            state.note_gpu_use()
         case "gpus":
             state.gpus.layout = GpuLayout.from_body(body)
         case "slot_failure":
@@ -247,6 +247,8 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             state.mirrors.restore(body)
         case "mirror_locality":
             state.mirrors.locality = MirrorLocality.from_note(body)
+        case "mirror_sharing":
+            state.mirrors.sharing = MirrorSharing.from_note(body, clock_shift_s)
         case "setup_over":
             state.resize.trained_size = state.config.world_size
             resumed = state.transparent and state.start_step  # such a job has no steps of setup

@@ -47,6 +47,7 @@ from keepstep.core.events import (
     NodeProgressed,
     NodeRecoveryPlanned,
     NodeResumed,
+    OverheadMeasured,
     PersistFailed,
     PersistResumed,
     PreemptionEvent,
@@ -126,6 +127,7 @@ from keepstep.core.job.protection.self_checks import (
     self_check_failed,
     self_check_passed,
 )
+from keepstep.core.job.protection.shared_mirrors import overhead_measured
 from keepstep.core.job.protection.verification import (
     census_taken,
     drill_finished,
@@ -354,6 +356,8 @@ class JobMachine:
                 signal_seen(state, event, now_s)
             case NetworkRated():
                 state.node_health.network_rated(event.impaired)
+            case OverheadMeasured():
+                overhead_measured(state, event.window, now_s)
             case PersistFailed():
                 self._persist_failed(event)
             case PersistResumed():

@@ -9,9 +9,11 @@ from typing import Any
 
 from keepstep.core.job.checkpoint_rules import checkpoint_status
 from keepstep.core.job.protection.backups import ranks_without_backup
-from keepstep.core.job.protection.copies import has_local_mirror
+from keepstep.core.job.protection.copies import has_local_mirror, writer_node
+from keepstep.core.job.protection.mirror_table import lost_with_host
 from keepstep.core.job.protection.protection_status import reported_protection
 from keepstep.core.job.protection.script_restarts import failure_outcome
+from keepstep.core.job.protection.shared_mirrors import sharing_status
 from keepstep.core.job.retries.rehearsal import why_reject_rehearsal
 from keepstep.core.job.scheduling.spare_checks import passed_all_checks
 from keepstep.core.state.incident import REHEARSAL
@@ -154,12 +156,17 @@ def _mirrors(state: JobState) -> dict[str, Any]:
     needed = {*local, *mirrors.former_nodes}
     if state.incident is not None:
         needed.update(mirrors.by_rank.keys() - mirrors.uncovered)
+    covered_by_owners = sum(owner not in reasons for owner in mirrors.owners().values())
+    covered_locally = [rank for rank in local if rank not in reasons]
     return {
         "redundancy": state.config.redundancy,
-        "covered": len(mirrors.by_rank) - len(uncovered),
+        "covered": len(mirrors.by_rank) - len(uncovered) + covered_by_owners,
         "uncovered_ranks": uncovered,
-        "local_ranks": [rank for rank in local if rank not in reasons],
+        "local_ranks": lost_with_host(
+            mirrors.by_rank, covered_locally, lambda rank: writer_node(state, rank)
+        ),
         "slow_network": mirrors.locality.status(),
+        "nvlink": sharing_status(state),
         "needed_nodes": sorted({mirrors.by_rank[rank].covered_on for rank in needed}),
         "reason": reasons[uncovered[0]] if uncovered else "",
         "memory_bytes": sum(one.memory_bytes for one in mirrors.by_rank.values() if one.node),

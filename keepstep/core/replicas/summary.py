@@ -29,7 +29,9 @@ def replica_line(table: Mapping[str, Any]) -> tuple[str, str]:
         parts.append(_loss(table, exposed))
     elif least < 2:
         parts.append(_unreplicated(table, table["without_twin"]))
-    if mirrored:
+    if mirrors.get("shared_mirrors"):
+        parts.append("replicas that share NVLink can fail together, so they have one mirror in host memory")
+    elif mirrored:
         parts.append(_mirrored(table["world_size"], mirrors["mirrored_ranks"], mirrors["local_ranks"]))
     level = "warning" if exposed else "info"
     has_alternative = table["nodes"] > 1 or mirrors.get("redundancy") == "local"

@@ -318,9 +318,18 @@ class JobState:
         self._cache.member_ranks = (None, {})
         self._cache.gone = (None, [])
 
+    def note_gpu_use(self) -> None:
+        """Record that the ranks use GPUs, which decides where they and their copies are placed."""
+        self.protection.uses_gpus = True
+        if self.config.replace_unit == "auto" and not self.members.whole_nodes:
+            self.members.keep_nodes_whole()
+
     def forget_shards(self) -> None:
         """Clear the known shards and their mirrors when all ranks restart."""
-        self.mirrors = Mirrors(locality=self.mirrors.locality.after_restart(self.config.world_size))
+        self.mirrors = Mirrors(
+            locality=self.mirrors.locality.after_restart(self.config.world_size),
+            sharing=self.mirrors.sharing.after_restart(),
+        )
         self.protection.shards.clear()
         self.protection.replicas = ReplicaTable(self.config.world_size)
         # This cache is keyed by the number of shards, which may be the same again.

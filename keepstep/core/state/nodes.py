@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from keepstep.core.state.ordered import Ordered
 
 NODE_RANK_LABEL = "node_rank"
+NVLINK_LABEL = "nvlink"  # names the NVLink domain of a node's GPUs
+NO_NVLINK = "none"
 UNDATED = -1.0
 SPARE_LABEL = ("keepstep", "spare")  # a node that offers its slots for spares only
 
@@ -81,6 +83,12 @@ class NodeState:
     def for_spares(self) -> bool:
         key, value = SPARE_LABEL
         return self.labels.get(key) == value
+
+    @property
+    def nvlink_domain(self) -> str | None:
+        """The NVLink domain of its GPUs, or None if they are known to have no NVLink. By default, the node itself."""
+        domain = self.labels.get(NVLINK_LABEL, f"?{self.name}")
+        return None if domain == NO_NVLINK else domain
 
     @property
     def place(self) -> int | None:

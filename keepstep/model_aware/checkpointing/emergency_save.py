@@ -63,7 +63,7 @@ class ModelAwareEmergencySaver:
         if not session.live or session.rank is None:
             return None
         self._lineage = session.machine.lineage if session.machine.has_state else None
-        if session.directory.mirror_node(session.rank):
+        if self._is_mirrored(session.rank):
             with contextlib.suppress(KeepstepError, OSError):  # `save` reports what is unavailable
                 self._lineage = self._earlier_lineage(session.rank, missing) or self._lineage
         if self._lineage is None or self._lineage.step < self._first_step:
@@ -76,14 +76,15 @@ class ModelAwareEmergencySaver:
         self._mirror.flush()
         usable, common = current is not None, self._finished_steps(own)
         for rank in missing:
-            if (
-                session.directory.mirror_node(rank)
-                and self._state_layout_of(rank).shard != session.machine.shard
-            ):
+            if self._is_mirrored(rank) and self._state_layout_of(rank).shard != session.machine.shard:
                 common &= self._finished_steps(rank)
                 usable = usable and self._reaches_exactly(rank)
         earlier = (one for one in common if current is None or one.step < current.step)
         return None if usable else max(earlier, key=lambda one: (one.step, one.newness()), default=None)
+
+    def _is_mirrored(self, rank: int) -> bool:
+        directory = self._session.directory
+        return bool(directory.mirror_node(directory.mirror_owner(rank)))
 
     def _finished_steps(self, rank: int) -> set[Lineage]:
         with self._mirrors_of(rank) as readers:
@@ -97,8 +98,8 @@ class ModelAwareEmergencySaver:
 
     @contextlib.contextmanager
     def _mirrors_of(self, rank: int) -> Iterator[list[MirrorReader]]:
-        """Yield the rank's mirrors, without fencing its worker."""
-        readers = self._session.mirrors.lookup(rank, None)
+        """Yield the rank's own or shared mirrors, without fencing their writer."""
+        readers = self._session.mirrors.lookup(self._session.directory.mirror_owner(rank), None)
         try:
             yield readers
         finally:
@@ -151,12 +152,16 @@ class ModelAwareEmergencySaver:
             if reader is None:
                 raise CheckpointError(f"neither a replica nor a mirror has its step {lineage.step}")
             values, inexact = mirrored_values(reader, lineage, own)
-            record = values.record if values.record and values.at_start else record or values.record
+            is_own = self._session.directory.mirror_owner(rank) == rank
+            mirrored = values.record if is_own else b""
+            record = mirrored if mirrored and values.at_start else record or mirrored
             if not record:
                 raise CheckpointError(f"its per-rank state of step {lineage.step} is lost")
             scratch = ScratchRank(reader, lineage, state_layout, self._session.protected.optimizers.values())
         inexact += filter(None, [scratch.inexact, "" if values.at_start else self._mirror.inexact_reason])
-        return *scratch.part(values, record, inexact, ddp.known_layouts()), record
+        state, pieces = scratch.part(values, record, inexact, ddp.known_layouts())
+        # As for a live replica's copy, the rank's record corrects a shared mirror's when it is loaded.
+        return state if is_own else dataclasses.replace(state, replica=values.replica), pieces, record
 
     def _as_replica(self, state: SavedRankState, rank: int) -> tuple[SavedRankState, list[Piece]]:
         """Return what a replacement would copy from this worker. The rank's record corrects it when it is loaded."""

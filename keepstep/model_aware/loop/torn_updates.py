@@ -47,6 +47,8 @@ class UpdateGuard:
     def check_mirrored(self) -> None:
         """Turn protection off if the optimizer communicates and the rank gets no mirror. Call between steps."""
         session = self._session
+        if self._reason and self._shares_mirror():  # each rank goes back a step by its own
+            self._mirror.assignment.require()
         if self._reason and not (self._mirror.assignment.node or session.directory.mirrors_pending):
             reason, self._reason = self._reason, ""
             session.checks.disable(reason, session.machine.step_count)
@@ -68,10 +70,15 @@ class UpdateGuard:
         session = self._session
         if session.checks.disabled:
             return False
-        if self._mirror.assignment.node:
+        if self._mirror.assignment.node or self._shares_mirror():
             return True
         undecided = session.directory.mirrors_pending and session.link.welcome.redundancy != "off"
         return undecided and any(isinstance(one, DTensor) for one in session.protected.parameters().values())
+
+    def _shares_mirror(self) -> bool:
+        directory = self._session.directory
+        rank = self._session.rank
+        return rank is not None and bool(directory.mirror_sharers(directory.mirror_owner(rank)))
 
     def _confirm_broadcast(self) -> None:
         if self._mirror.has_full_snapshots:  # the block changes other state, probably from the parameters

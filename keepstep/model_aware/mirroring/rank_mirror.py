@@ -65,6 +65,7 @@ class ModelAwareMirror:
 
     def __init__(self, session: ModelAwareSession, recorder: StateRecorder, replicas: ReplicaChecker) -> None:
         self.facts = JobFacts(replicas)
+        self.replicas = replicas
         self._session = session
         self._recorder = recorder
         self._protected = session.protected
@@ -164,7 +165,8 @@ class ModelAwareMirror:
         self, take: Callable[..., RankValues], lineage: Lineage, **options: bool
     ) -> RankValues | None:
         try:
-            return replace(take(lineage, **options), job=self.facts.pack())
+            replica = self.replicas.source_data(lineage.step) if self.assignment.node else {}
+            return replace(take(lineage, **options), job=self.facts.pack(), replica=replica)
         except serialization.UnpackableError as error:
             self.forget()
             reason = (

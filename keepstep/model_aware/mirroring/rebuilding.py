@@ -92,13 +92,15 @@ class ModelAwareRebuilder:
         rebuilt = self._lookup.rebuild(lineage, self._mirror.shard(values.buffers))
         self._lookup.close()
         self._mirror.values.restore(values)
-        self._mirror.adopt(rebuilt)
+        if self._lookup.is_own:
+            self._mirror.adopt(rebuilt)
         if rebuilt.inexact:
             session.protected.inexact.mark(rebuilt.inexact, once=True)
         self._load_rank_state(lineage, values, record)
         session.dispatch(CopyCompleted())
         session.segment.step = session.machine.step_count
         seconds = time.monotonic() - started_s
+        self._lookup.finish_reading()
         return TransferResult(
             rebuilt.read_bytes, seconds, (), True, mirror=rebuilt.node, replayed=rebuilt.updates
         )
@@ -153,12 +155,15 @@ class ModelAwareRebuilder:
         """Return the rank's state record, or no bytes. Its backups may have a later one than the barrier's."""
         session, rank = self._session, self._session.rank
         assert rank is not None
-        if values.record and values.at_start:
-            return values.record
-        return fetch_record(session, rank, lineage.digest).data or values.record
+        mirrored = values.record if self._lookup.is_own else b""
+        if mirrored and values.at_start:
+            return mirrored
+        return fetch_record(session, rank, lineage.digest).data or mirrored
 
     def _load_rank_state(self, lineage: Lineage, values: RankValues, data: bytes) -> None:
         record = self._recorder.load(data)
         self._mirror.facts.restore(values.job, record["annex"])
+        if not self._lookup.is_own:
+            self._mirror.replicas.after_copy(lineage.step, record["annex"], values.replica)
         self._set_position(lineage.step, record["cursor"], record["closed"], own=True)
         rng.restore(record["rng"])

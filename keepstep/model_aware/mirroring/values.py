@@ -42,6 +42,7 @@ class RankValues:
         at_start: Taken at the start of a step.
         final: Taken at a barrier after the last step, which no update follows.
         record: The rank's state record, if it is small. It is used when all backups of the record are lost.
+        replica: What a replica that shares the mirror needs to correct its copy. See `ReplicaChecker.source_data`.
     """
 
     items: dict[str, bytes]
@@ -53,6 +54,7 @@ class RankValues:
     record: bytes = b""
     context: dict[str, int] = field(default_factory=dict)
     job: bytes = b""
+    replica: dict[str, Any] = field(default_factory=dict)
 
     def to_bytes(self) -> bytes:
         return serialization.to_bytes([getattr(self, one.name) for one in fields(self)])

@@ -227,9 +227,9 @@ class ReplicaChecker:
         for found, snapshot in zip(slices, (None, self.source_data()["base"]), strict=True):
             found.update(item for item in self._extras.slices(snapshot).items() if item[0] not in recorded)
 
-    def source_data(self) -> dict[str, Any]:
-        """Return what `after_copy` needs to know about this worker as the source."""
-        base = self._bases.get(self._session.machine.step_count, b"")
+    def source_data(self, step: int | None = None) -> dict[str, Any]:
+        """Return what `after_copy` needs to know about this worker as the source at `step`, by default its own."""
+        base = self._bases.get(self._session.machine.step_count if step is None else step, b"")
         return {"base": base, "diverged": sorted(self._protected.diverged.known - self.excluded)}
 
     def choose_sources(

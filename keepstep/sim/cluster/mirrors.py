@@ -36,23 +36,32 @@ class MirrorStores:
 
     def open(self, worker: api.WorkerApi, node: str, generation: Generation) -> set[Content] | None:
         """Return what the mirror of a worker's rank on `node` reaches, or None if it cannot be accessed."""
-        cluster, rank = self._cluster, generation.rank_of(worker.number)
+        rank = generation.rank_of(worker.number)
+        return None if rank is None else self._open(worker, node, generation, rank)
+
+    def _open(
+        self, worker: api.WorkerApi, node: str, generation: Generation, owner: int
+    ) -> set[Content] | None:
+        cluster = self._cluster
         cut = cluster.reachability.cut
         connected = node == worker.node or (node in cluster.channels and worker.node not in cut)
-        if rank is None or not connected or cluster.reachability.away(node):
+        if not connected or cluster.reachability.away(node):
             return None
-        key = (node, rank, cluster.invariants.world_of(generation.number))
-        mirror = self._mirrors.setdefault(key, _Mirror(generation.number))
-        if generation.number < mirror.generation:
-            return None
-        mirror.generation = generation.number
+        key = (node, owner, cluster.invariants.world_of(generation.number))
+        mirror = self._mirrors.setdefault(key, _Mirror(0))
+        if owner == generation.rank_of(worker.number):  # a replica that shares the mirror fences no writer
+            if generation.number < mirror.generation:
+                return None
+            mirror.generation = generation.number
         return mirror.reaches
 
-    def look_up(self, worker: api.WorkerApi, generation: Generation) -> dict[Content, str]:
-        """Return the contents that the mirrors of a worker's rank reach, each with a node that has it."""
+    def look_up(self, worker: api.WorkerApi, generation: Generation, owner: int) -> dict[Content, str]:
+        """Return the contents that the mirrors of the rank `owner` reach, each with a node that has it."""
         nodes = self._cluster.nodes if self._cluster.scenario.mirrors else ()
         return {
-            content: node for node in nodes for content in sorted(self.open(worker, node, generation) or ())
+            content: node
+            for node in nodes
+            for content in sorted(self._open(worker, node, generation, owner) or ())
         }
 
 
@@ -62,6 +71,7 @@ class VirtualMirrorWriter:
     def __init__(self, worker: api.WorkerApi) -> None:
         self._worker = worker
         self._assigned: dict[int, str] = {}
+        self._owners: dict[int, int] = {}
         self._refill_steps = 0  # a worker's first mirror begins with a whole snapshot
         self._written_to = ""
         self._described: StateDescribed | None = None
@@ -69,11 +79,17 @@ class VirtualMirrorWriter:
 
     def on_announced(self, announced: Announce) -> None:
         self._assigned = dict(announced.mirrors)
+        self._owners = dict(announced.mirror_owners)
+
+    def owner(self, generation: Generation) -> int:
+        """Return the rank whose mirror would restore this member of `generation`."""
+        rank = generation.rank_of(self._worker.number)
+        assert rank is not None
+        return self._owners.get(rank, rank)
 
     def is_node_unreachable(self, generation: Generation) -> bool:
         """Return whether a lookup must wait for the node that was announced for this worker's mirror."""
-        rank = generation.rank_of(self._worker.number)
-        return rank is not None and self._assigned.get(rank) in self._worker.cluster.reachability.silent
+        return self._assigned.get(self.owner(generation)) in self._worker.cluster.reachability.silent
 
     def reports(self) -> list[Event]:
         """Return the reports that its agent resends after a reconnect."""

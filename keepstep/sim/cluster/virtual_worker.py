@@ -255,7 +255,8 @@ class VirtualWorker:
             self.content, self.torn, self.shard = (), False, self.machine.shard
         self.mirrored = set()
         if self.machine.needs_mirror:
-            self.mirrored = set(self.cluster.mirrors.look_up(self, communicator.generation))
+            owner = self.mirror.owner(communicator.generation)
+            self.mirrored = set(self.cluster.mirrors.look_up(self, communicator.generation, owner))
             self.machine.mirrored = tuple(map(self.cluster.invariants.lineage_of, sorted(self.mirrored)))
         self.handle(Connected(generation=communicator.generation.number))
         if self.machine.phase is WorkerPhase.RUN:
@@ -411,7 +412,9 @@ class VirtualWorker:
         generation, plan = self.machine.generation, self.machine.recovery_plan
         assert generation is not None and plan is not None
         self._invalidate_callbacks()
-        for content, node in self.cluster.mirrors.look_up(self, generation).items():
+        for content, node in self.cluster.mirrors.look_up(
+            self, generation, self.mirror.owner(generation)
+        ).items():
             if self.cluster.invariants.lineage_of(content) == plan.lineage:
                 self.content, self.torn, self.shard = content, False, self.machine.shard
                 self.cluster.log(f"w{self.number} has rebuilt its state from the mirror on {node}")

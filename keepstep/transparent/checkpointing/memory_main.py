@@ -134,7 +134,7 @@ class AgentMemory:
         for reader in readers:
             if stashed_lineage(reader) == lineage:
                 return _RankCopy(self._record(rank, lineage), reader)
-        if readers and source == rank:
+        if readers and self._peers.mirror_owner(rank) == source:
             record = self._record(rank, lineage)
             if is_mirrored(record.state.tensors):
                 shared = {name: self._holder(rank, name) for name in left_to_peers(record.state.tensors)}
@@ -166,7 +166,8 @@ class AgentMemory:
     def _open(self, rank: int) -> list[MirrorReader]:
         if rank not in self._readers:
             # The replica sets are not known here, so any rank may have stashed a shard without mirrors.
-            is_shared = rank in self._request.sources.values() and not self._peers.mirror_node(rank)
+            has_own_mirror = self._peers.mirror_node(rank) and not self._peers.mirror_sharers(rank)
+            is_shared = rank in self._request.sources.values() and not has_own_mirror
             replicas = range(self._world_size if is_shared else 0)
             self._readers[rank] = self._mirrors.lookup(rank, None, self._request.node, replicas)
         return self._readers[rank]

@@ -32,7 +32,9 @@ from keepstep.worker.session.session import Session
 from keepstep.worker.tensors.buffers import memory_of
 
 MIRROR = "mirror"  # the key of the copy's description in a header's contents, and the prefix of its tensors
-STASH_RANK = "stash_rank"  # the only key of a description that refers to the stash in a replica's part
+STASH_RANK = (
+    "stash_rank"  # the only key of a description that refers to the stash or mirror in a replica's part
+)
 
 
 def copy_mirror(
@@ -49,7 +51,8 @@ def copy_mirror(
     """
     digest, failure = session.machine.lineage.digest, "no mirror reaches that step"
     with contextlib.ExitStack() as stack:
-        readers = [stack.enter_context(contextlib.closing(one)) for one in session.mirrors.lookup(rank, None)]
+        found = session.mirrors.lookup(session.directory.mirror_owner(rank), None)
+        readers = [stack.enter_context(contextlib.closing(reader)) for reader in found]
         for reader in readers:
             try:
                 lineage = next((one for one in reachable(reader) if one.digest == digest), None)
@@ -118,7 +121,7 @@ def stored_mirror(part: PartReader, header: CheckpointHeader, key: bytes) -> Mir
     lineage = Lineage(digest, step, tuple(tail))
     if stashed_lineage(reader) == lineage:
         return Stash(reader)
-    if rank is not None:
+    if rank is not None and lineage not in reachable(reader):
         raise DamagedError(f"{part.path}: the part of rank {rank} lacks the tensors of its replicas")
     return MirrorSource(reader, lineage)
 

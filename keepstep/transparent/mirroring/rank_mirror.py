@@ -10,7 +10,7 @@ from keepstep.core.events import MirrorChanged
 from keepstep.core.types import Generation, Lineage
 from keepstep.core.worker.takeover import KeepState, must_stash
 from keepstep.transparent.capture import CommitPoint
-from keepstep.transparent.mirroring.sources import is_stored, restorable
+from keepstep.transparent.mirroring.sources import restorable, stored_digests
 from keepstep.transparent.mirroring.stash import (
     stash_captured_shared,
     stash_rank,
@@ -62,6 +62,7 @@ class TransparentMirror:
         self._kept_at: _StateLocation | None = None  # as of the last `before_restart`
         self._followed: Generation | None = None
         self._begun: Lineage | None = None
+        self._is_divided = False  # whether the snapshot of the last update complements a mirror
         self._logged_step = 0  # to which the last update that was sent leads
         self._awaited_decision = False
         self._failure = ""  # the latest; it outlasts the assignment, which the controller may withdraw
@@ -105,7 +106,9 @@ class TransparentMirror:
             self._has_hook_tables = True
             create_hook_tables(shard_of(self._tensors.mirroring.mirrored_optimizers()))
         self._mirror.remove_hooks()  # a snapshot would take them for the script's
-        self._tensors.mirroring.set_mirrored(self.assigned)
+        rank = self._session.rank
+        shares_mirror = rank is not None and self._session.directory.mirror_owner(rank) != rank
+        self._tensors.mirroring.set_mirrored(self.assigned or shares_mirror)
 
     def before_barrier(self, point: CommitPoint, lineage: Lineage, *, stored: bool) -> None:
         """Send the update that leads to `lineage` and wait for the mirror, if its snapshot was `stored`."""
@@ -137,6 +140,7 @@ class TransparentMirror:
             described: Whether the rank has described its state, after which the controller assigns mirrors.
         """
         session = self._session
+        self._is_divided = self._tensors.mirroring.is_mirrored
         if session.groups.observing:
             self.close()
             return
@@ -211,8 +215,15 @@ class TransparentMirror:
 
     def is_state_kept(self) -> bool:
         """After `before_restart`, ask the agents whether a successor would find the tensors of the last update."""
-        kept_at = self._kept_at
-        return kept_at is not None and is_stored(self._session, kept_at.rank, is_mirrored=kept_at.is_mirrored)
+        if (kept_at := self._kept_at) is None:
+            return False
+        # A replica's mirror is stored under the same rank as the stash, but it may not fit this rank's snapshot.
+        only_stashes = not (kept_at.is_mirrored or self._is_divided)
+        session = self._session
+        found = stored_digests(
+            session, kept_at.rank, is_mirrored=kept_at.is_mirrored, only_stashes=only_stashes
+        )
+        return session.machine.lineage.digest in found
 
     def cancel_restart(self, *, in_same_generation: bool = False) -> None:
         """Resume the mirror if this thread's `before_restart` has stopped it, because the worker stays after all."""

@@ -1,4 +1,4 @@
-"""Restore a replacement's tensors from its rank's mirror.
+"""Restore a replacement's tensors from its rank's mirror, or from the one that it shares with its replicas.
 
 The recovery thread asks for a rebuild and waits. The training thread carries it out inside `optimizer.step()`, where
 the script's thread count, streams and autocast settings apply, and then lets the script make the update.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 
 from keepstep.core.types import Lineage
@@ -18,11 +18,14 @@ from keepstep.transparent.mirroring import shared_tensors
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.sources import MirrorSource, restorable
 from keepstep.transparent.mirroring.stash import Stash, replica_ranks, stashed_lineage
+from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.records import RecordCodec
 from keepstep.transparent.tensors import TensorState
-from keepstep.worker.mirror.rebuild import RebuildError
+from keepstep.transparent.tensors.restoring.rebuild import exceeds_replica, gradients_digest, is_mirrored
+from keepstep.worker.mirror.rebuild import RebuildError, reachable
 from keepstep.worker.mirror.transport.client import MirrorError, MirrorReader
 from keepstep.worker.session.faults import Faults
-from keepstep.worker.session.recovery.fetch import retry_lookup
+from keepstep.worker.session.recovery.fetch import fetch_record, retry_lookup
 from keepstep.worker.session.recovery.mirror_lookup import MirrorLookup
 from keepstep.worker.session.recovery.recovery_steps import TransferResult, report_assumed
 from keepstep.worker.session.session import Session
@@ -63,7 +66,25 @@ class TransparentRebuilder:
 
     def _usable(self, reader: MirrorReader) -> list[Lineage]:
         """Leave out an uncommitted step whose snapshot the rank has since stored under another lineage."""
-        return [lineage for lineage in restorable(reader) if self._has_snapshot(lineage)]
+        found = [lineage for lineage in restorable(reader) if self._has_snapshot(lineage)]
+        if self._lookup.is_own:
+            return found
+        # The owner may have begun its mirror a step before this rank has learned of it.
+        stashed = stashed_lineage(reader)
+        return [lineage for lineage in found if lineage == stashed or self._complements_mirror(lineage)]
+
+    def _complements_mirror(self, lineage: Lineage) -> bool:
+        assert self._session.rank is not None
+        tensors = self._snapshot_tensors(self._session.rank, lineage)
+        return tensors is not None and is_mirrored(tensors)
+
+    def _snapshot_tensors(self, rank: int, lineage: Lineage) -> Sequence[bytes] | None:
+        """Return the tensor pages of a rank's snapshot, or None if it has none. Raises RestoreError."""
+        session = self._session
+        data = retry_lookup(lambda: fetch_record(session, rank, lineage.digest)).data
+        if data is None:
+            return None
+        return RecordCodec(session.identity.token, session.identity.job, rank).decode(data).state.tensors
 
     def _has_snapshot(self, lineage: Lineage) -> bool:
         link = self._session.link
@@ -75,13 +96,21 @@ class TransparentRebuilder:
         """Return whether the vote has listed a mirror or stash of `lineage`."""
         return lineage in self._session.machine.mirrored
 
-    def rebuild(self, lineage: Lineage) -> TransferResult:
-        """Return when the tensors are those after the update to `lineage`. Raises ProtectionError, RestoreError."""
+    def rebuild(self, lineage: Lineage, snapshot_tensors: Sequence[bytes]) -> TransferResult:
+        """Return when the tensors are those after the update to `lineage`. Raises ProtectionError, RestoreError.
+
+        Args:
+            snapshot_tensors: The tensor pages of the rank's snapshot, which has been restored.
+        """
         session = self._session
         self._faults.at("transfer_target")
-        if stashed_lineage(self._lookup.reader_for(lineage)) == lineage:
+        # A stash under this rank may be a replica's, which lacks the tensors that only this rank has.
+        is_private = exceeds_replica(snapshot_tensors)
+        reader = self._lookup.reader_for(lineage, prefers_mirror=is_private)
+        if stashed_lineage(reader) == lineage and not (is_private and lineage in reachable(reader)):
             result = self._read_stash(lineage)
         else:
+            self._check_gradients(lineage, snapshot_tensors)
             with session.lock:
                 self._done = Future()
                 self.requested = lineage
@@ -91,6 +120,23 @@ class TransparentRebuilder:
         self._lineage = lineage
         self.result = result
         return result
+
+    def finish_reading(self) -> None:
+        """Call once the worker counts as having its state. See `MirrorLookup.finish_reading`."""
+        self._lookup.finish_reading()
+
+    def _check_gradients(self, lineage: Lineage, snapshot_tensors: Sequence[bytes]) -> None:
+        """Raise RestoreError if a shared mirror holds another update than this rank's. Its snapshot checks the rest."""
+        if self._lookup.is_own:
+            return
+        owner = self._lookup.owner
+        theirs = self._snapshot_tensors(owner, lineage)
+        if theirs is None:
+            raise RestoreError(
+                f"rank {owner}, whose mirror it shares, has no snapshot of step {lineage.step}"
+            )
+        if gradients_digest(theirs) != gradients_digest(snapshot_tensors):
+            raise RestoreError(f"its gradients differ from those of rank {owner}, whose mirror it shares")
 
     @contextlib.contextmanager
     def _reading(self, lineage: Lineage) -> Iterator[MirrorReader]:
@@ -139,7 +185,8 @@ class TransparentRebuilder:
         """Complete the request once the script has made its update. The recovery thread gets any error."""
         source = self._source
         assert source is not None and source.rebuilt is not None
-        self._mirror.adopt(source.rebuilt)
+        if self._lookup.is_own:
+            self._mirror.adopt(source.rebuilt)
         try:
             yield
             self._done.set_result(source.result())

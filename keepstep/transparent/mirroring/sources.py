@@ -28,22 +28,18 @@ def restorable(reader: MirrorReader) -> list[Lineage]:
     return [*reachable(reader), *([] if stashed is None else [stashed])]
 
 
-def is_stored(session: Session, rank: int, *, is_mirrored: bool) -> bool:
-    """Return whether a mirror or stash of `rank` reaches this worker's last update."""
-    return session.machine.lineage.digest in stored_digests(session, rank, is_mirrored=is_mirrored)
-
-
-def stored_digests(session: Session, rank: int, *, is_mirrored: bool) -> set[str]:
+def stored_digests(session: Session, rank: int, *, is_mirrored: bool, only_stashes: bool = False) -> set[str]:
     """Return the digests of the lineages that the readable mirrors and stashes of `rank` reach.
 
-    A shard without mirrors counts only on this node. Otherwise, all its replicas might have to read from one agent.
+    Unless it `is_mirrored`, only this node counts. Otherwise, all its replicas might have to read from one agent.
     """
     mirrors = session.mirrors
     own = session.identity.node
     found: set[str] = set()
     for reader in mirrors.lookup(rank, None, near=own) if is_mirrored else mirrors.readers([own], rank, None):
         with contextlib.closing(reader), contextlib.suppress(MirrorError):
-            found.update(lineage.digest for lineage in restorable(reader))
+            lineages = [stashed_lineage(reader)] if only_stashes else restorable(reader)
+            found.update(lineage.digest for lineage in lineages if lineage is not None)
     return found
 
 

@@ -297,8 +297,11 @@ class RecoveryThread:
 
     def _mirrored_digests(self, rank: int) -> set[str]:
         session = self._session
+        owner = session.directory.mirror_owner(rank)
         return (
-            stored_digests(session, rank, is_mirrored=True) if session.directory.mirror_node(rank) else set()
+            stored_digests(session, owner, is_mirrored=True)
+            if session.directory.mirror_node(owner)
+            else set()
         )
 
     def _roll(self, generation: Generation) -> None:

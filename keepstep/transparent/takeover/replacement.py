@@ -192,7 +192,7 @@ class Replacement(StateSource):
                 # A migration's source has all of its rank's tensors.
                 is_private = not generation.planned and exceeds_replica(planned.record.state.tensors)
                 if isinstance(action, RebuildState) or (is_private and self._rebuilder.reaches(lineage)):
-                    result = self._rebuilder.rebuild(lineage)
+                    result = self._rebuilder.rebuild(lineage, planned.record.state.tensors)
                 else:
                     result = self._script.tensors.restore.receive(action)
         except RestoreError as error:
@@ -205,6 +205,7 @@ class Replacement(StateSource):
                 return False
             session.segment.step = session.machine.step_count
         report_received(session, generation, result)
+        self._rebuilder.finish_reading()
         return True
 
     def _fetch(self, lineage: str | None) -> CommitRecord:

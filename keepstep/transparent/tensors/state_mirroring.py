@@ -20,6 +20,11 @@ class StateMirroring(TensorStatePart):
         """Before a capture, return whether tensors that no replica holds have exceeded the last snapshot."""
         return self._capturer.compare()
 
+    @property
+    def is_mirrored(self) -> bool:
+        """Whether the last snapshot that was taken or restored holds what a mirror lacks."""
+        return self._capturer.mirrored
+
     def set_mirrored(self, mirrored: bool) -> None:
         """Say whether the coming snapshots must hold what a mirror lacks."""
         self._capturer.mirrored = mirrored

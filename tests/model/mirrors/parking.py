@@ -131,7 +131,7 @@ class ParkingModel(TransparentMirrorModel):
         super().crash(state, x)
         state.last_copy_lost |= any(not self._holders(state, rank) for rank in state.exposed)
 
-    def _is_outcome_open(self, state: ParkingState) -> bool:
+    def is_outcome_open(self, state: ParkingState) -> bool:
         """Return whether the survivors of the only lost node cannot tell if its rank has passed the barrier.
 
         All of them must have entered it, and that rank's mirror must hold both their step and the next.
@@ -225,7 +225,7 @@ class ParkingModel(TransparentMirrorModel):
         state.exchanges[number] = exchange._replace(reports=exchange.reports | {(round, x, report)})
         state.change(x, round=round)
         if self.world.nodes and not state.may_restart_late:
-            state.may_restart_late = self._is_outcome_open(state)
+            state.may_restart_late = self.is_outcome_open(state)
 
     def _after_reports(self, state: ParkingState, x: int, worker: Worker) -> Iterator[Option]:
         exchange = state.exchanges[number_of(worker)]
@@ -312,8 +312,11 @@ class ParkingModel(TransparentMirrorModel):
         else:
             super().restart(state, x, action)
 
+    def has_own_mirror(self, worker: Worker) -> bool:
+        return self.world.mirrored
+
     def writes_stash(self, state: ParkingState, worker: Worker, action: KeepState) -> bool:
-        must_stash = self.takeover.must_stash(action, is_mirrored=self.world.mirrored)
+        must_stash = self.takeover.must_stash(action, is_mirrored=self.has_own_mirror(worker))
         return must_stash and not self.is_stored(state, worker)
 
     def is_stored(self, state: ParkingState, worker: Worker) -> bool:
@@ -321,7 +324,10 @@ class ParkingModel(TransparentMirrorModel):
 
     def is_admitted(self, state: ParkingState, worker: Worker) -> bool:
         """Return whether the agent accepts the worker's stash. Replicas without mirrors may share one, and its key."""
-        return self.world.mirrored or not any(
+        return self.world.mirrored or not self.is_replica_parking(state, worker)
+
+    def is_replica_parking(self, state: ParkingState, worker: Worker) -> bool:
+        return any(
             other.stage == "parking" and other.machine.shard == worker.machine.shard
             for _, other in state.live()
         )
@@ -406,9 +412,9 @@ class ParkingModel(TransparentMirrorModel):
         relies_on_replica = (
             not parks and not self.is_stored(state, worker) and self.is_admitted(state, worker)
         )
-        if replica_stays and parks and not self.world.mirrored:
+        if replica_stays and parks and not self.has_own_mirror(worker):
             state.bad = f"w{x} stashes although a replica stays"
-        if replica_stays and relies_on_replica and self.world.mirrored:
+        if replica_stays and relies_on_replica and self.has_own_mirror(worker):
             state.bad = f"w{x} leaves the tensors that only its mirror had to a replica"
         if not replica_stays and relies_on_replica and None in replica_ranks:
             state.bad = f"w{x} leaves its shard to a donor, whose node may be about to go"

@@ -16,6 +16,7 @@ from tests.model.mirrors.direct import DirectModel, DirectRules, DirectWorld
 from tests.model.mirrors.model import MirrorModel, MirrorRules, MirrorWorld
 from tests.model.mirrors.one_queue import OneQueueModel, OneQueueRules, OneQueueWorld
 from tests.model.mirrors.parking import ParkingModel, ParkingRules, ParkingWorld
+from tests.model.mirrors.shared import SharedModel, SharedRules, SharedWorld
 from tests.model.mirrors.transparent import TransparentMirrorModel, TransparentMirrorRules
 from tests.model.suite import Mutant, Suite
 from tests.model.transparent.mutation import mutated
@@ -66,6 +67,7 @@ OUTDATED_DONOR = replace(
 BLOCKED_SHARD = BlockedWorld(shards="ab", segment=UNREPLICATED.segment, crash=1, mirrored=True)
 BUSY_LAST_COPY = BlockedWorld(shards="aa", segment=SMALL.segment, crash=1, blocks_end=True)
 ONE_QUEUE = OneQueueWorld(shards="aa", segment=SMALL.segment, steps=1, crash=0, flaky=1)
+SHARED_MIRROR = SharedWorld(shards="aa", segment=SMALL.segment, steps=1, crash=2)
 
 AnyWorld = MirrorWorld | TransparentWorld
 QUICK: dict[str, AnyWorld] = {
@@ -103,6 +105,8 @@ QUICK: dict[str, AnyWorld] = {
     "direct: three mirrored shards, a lost node": THREE_SHARDS,
     "direct: shared tensors, a crash": SHARED_TENSORS,
     "direct: unusable logs, a crash": replace(DIRECT, steps=1, has_unusable_logs=True),
+    "shared mirror: two crashes": SHARED_MIRROR,
+    "shared mirror: the owner's node is lost": replace(SHARED_MIRROR, steps=2, crash=0, nodes=1),
     "one queue: a spurious failure": ONE_QUEUE,
     "one queue: a crash": replace(ONE_QUEUE, crash=1, flaky=0),
     "one queue: no checksums, a crash": replace(ONE_QUEUE, crash=1, flaky=0, damages=1, has_checksums=False),
@@ -122,6 +126,9 @@ FULL: dict[str, AnyWorld] = {
     "direct: three replicas, a crash": replace(DIRECT, shards="aaa", steps=1),
     "direct: replicas, forced migration, a crash": replace(DIRECT, steps=1, plan=1, timeout=1),
     "direct: mirrored shards, a lost node": replace(DIRECT_SHARDS, steps=2, crash=0, nodes=1),
+    "shared mirror: three replicas, a crash": replace(SHARED_MIRROR, shards="aaa", crash=1),
+    "shared mirror: two crashes, two steps": replace(SHARED_MIRROR, steps=2),
+    "shared mirror: migration, a crash": replace(SHARED_MIRROR, crash=1, plan=1),
     "parking: a lost node and a crash": PARKED_CRASH,
     "parking: a lost node and a spurious failure": replace(NODE_LOSS, steps=1, flaky=1, fine=True),
     "parking: a lost node, migration": replace(NODE_LOSS, steps=1, plan=1),
@@ -147,6 +154,7 @@ _KINDS = {
     TransparentWorld: (TransparentMirrorModel, TransparentMirrorRules),
     ParkingWorld: (ParkingModel, ParkingRules),
     DirectWorld: (DirectModel, DirectRules),
+    SharedWorld: (SharedModel, SharedRules),
     OneQueueWorld: (OneQueueModel, OneQueueRules),
     BlockedWorld: (BlockedModel, BlockedRules),
 }
@@ -235,6 +243,8 @@ MUTANTS = {
     ),
     "share captured": _without(SHARED_TENSORS, "no peer holds", share_captured=False),
     "read replica": _without(DIRECT, "is lost although", read_replica=False),
+    "read owner": _without(SHARED_MIRROR, "is lost although", read_owner=False),
+    "check record of a replica": _without(SHARED_MIRROR, "finds no snapshot", check_record=False),
     "end blocked": _without(BLOCKED_SHARD, "training does not resume", end_blocked=False),
     "spare last copy": _without(BUSY_LAST_COPY, "is lost although", spare_last_copy=False),
     "index last": replace(_without(PARKED_CRASH, "incomplete parked tensors", index_last=False), slow=True),

@@ -31,6 +31,7 @@ def pairs(draw: st.DrawFn) -> tuple[Announce, Announce]:
         )
         by_rank = st.dictionaries(st.integers(0, 4), NAMES)
         places = {name: draw(by_rank) for name in ("hosts", "mirrors", "former_mirrors")}
+        places["mirror_owners"] = draw(st.dictionaries(st.integers(0, 7), st.integers(0, 7), max_size=4))
         made.append(
             Announce(
                 generation=generation, reason=draw(NAMES), peers=draw(MAPS), keepers=draw(MAPS), **places

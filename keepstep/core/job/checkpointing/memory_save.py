@@ -62,7 +62,7 @@ def _ranks_by_node(state: JobState) -> dict[str, list[int]]:
 
 
 def _source(state: JobState, rank: int) -> int:
-    """Return the rank under which the tensors of `rank` are stored. Replicas without mirrors share one stash."""
+    """Return the rank under which the tensors of `rank` are stored. Replicas share a stash or a mirror."""
     shard = state.protection.shards.get(rank)
     if shard is None or rank in state.mirrors.assigned():
         return rank

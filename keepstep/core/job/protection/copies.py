@@ -34,13 +34,13 @@ def live_holders(state: JobState, rank: int) -> Iterator[Worker]:
 def mirror_nodes(state: JobState, rank: int, covered_on: Mapping[int, str] | None = None) -> set[str]:
     """Return the nodes that are needed to rebuild the shard of `rank` from mirrors, or none if that is impossible.
 
-    Without a live holder, each rank of the shard needs its own mirror. `covered_on` stands in for the ranks that
-    report none.
+    Without a live holder, each rank of the shard needs its own mirror or a shared one. `covered_on` stands in for the
+    ranks that report none.
     """
     shard, found = state.protection.shards.get(rank), set()
-    for one in [rank] if shard is None else state.ranks_with_shard(shard):
-        mirror = state.mirrors.by_rank.get(one)
-        node = (mirror and mirror.covered_on) or (covered_on or {}).get(one, "")
+    for owner in map(state.mirrors.owner_of, [rank] if shard is None else state.ranks_with_shard(shard)):
+        mirror = state.mirrors.by_rank.get(owner)
+        node = (mirror and mirror.covered_on) or (covered_on or {}).get(owner, "")
         if node not in state.peer_directory.connected_nodes:
             return set()
         found.add(node)
@@ -68,8 +68,9 @@ def agents_hold_all_ranks(state: JobState) -> bool:
     # In mid-recovery the reports lag behind, so the vote decides about these ranks.
     uncovered = mirrors.uncovered.difference(() if incident is None else incident.replacements)
     for rank in range(world_size):
+        owner = mirrors.owner_of(rank)
         if state.protection.shards.get(rank, rank) not in stashed and (
-            rank in uncovered or rank not in mirrors.assigned()
+            owner in uncovered or owner not in mirrors.assigned()
         ):
             return False
     return True

@@ -78,7 +78,7 @@ def advance_locality(state: JobState, now_s: float) -> None:
         or state.node_health.absent
     ):
         return
-    if locality.local and (why := _why_no_rollback(state)):
+    if locality.local and (why := why_no_rollback(state)):
         _return_to_network(state, locality.local, why)
     elif locality.slow and now_s < locality.quiet_s and not locality.returning:
         return
@@ -111,7 +111,7 @@ def _notice_saves(state: JobState, now_s: float) -> None:
             locality.quiet_s = now_s + min(now_s - save.started_s, 3 * window_s)
 
 
-def _why_no_rollback(state: JobState) -> str | None:
+def why_no_rollback(state: JobState) -> str | None:
     """Return why checkpoints do not limit what a lost host would cost, or None."""
     checkpoints = state.checkpoints
     if checkpoints.obstacle or checkpoints.failures_in_a_row >= MAX_FAILED_SAVES:
@@ -121,8 +121,8 @@ def _why_no_rollback(state: JobState) -> str | None:
     return None
 
 
-def _why_mirrors_stay(state: JobState) -> str | None:
-    """Return why this job must stay covered against a lost host, or None."""
+def why_mirrors_stay(state: JobState) -> str | None:
+    """Return why this job must keep its coverage, whatever that costs, or None."""
     config = state.config
     if config.redundancy != "auto":
         return f"--redundancy {config.redundancy} is set"
@@ -140,7 +140,7 @@ def _why_mirrors_stay(state: JobState) -> str | None:
 def _may_leave_network(state: JobState, now_s: float) -> bool:
     """Return whether the slow mirrors may move now. Otherwise warn, or request the checkpoint that they wait for."""
     locality = state.mirrors.locality
-    if why := _why_mirrors_stay(state):
+    if why := why_mirrors_stay(state):
         if locality.has_news:
             locality.has_news = False
             _warn_slow(state, _slowest(state), why)
@@ -249,7 +249,7 @@ def _watch_moves(state: JobState, now_s: float) -> None:
         locality.stay_until_s = now_s + _retry_interval_s(state)
         locality.retries += 1
         _reassign(state, ranks)
-    elif (ranks := sorted(refused & locality.returning)) and not _why_no_rollback(state):
+    elif (ranks := sorted(refused & locality.returning)) and not why_no_rollback(state):
         mirror = mirrors.by_rank[ranks[0]]
         _keep_local(state, ranks, f"{mirror.node}: {mirror.reason}", now_s)
     elif ranks:  # no checkpoint limits the cost of a lost host, so other nodes are asked

@@ -1,7 +1,8 @@
 """Decide which ranks are mirrored and where, and track whether their mirrors cover them.
 
 With `--redundancy auto` a rank is mirrored if the mirror would survive a failure that no replica survives: it has
-no replica, its replicas share its node and another node exists, or it reports state that they lack.
+no replica, its replicas share its node and another node exists, or it reports state that they lack. Replicas in one
+NVLink domain share their first rank's mirror instead (`shared_mirrors.py`).
 `--redundancy local` mirrors the same ranks, each on its own node. So does `auto` on a slow network.
 Agents decide whether their memory allows one. A failed mirror is logged and never stops training.
 """
@@ -18,10 +19,15 @@ from keepstep.core.job.protection.mirror_locality import advance_locality, note_
 from keepstep.core.job.protection.mirror_table import cost_line, mirror_summary
 from keepstep.core.job.protection.placement import NodePicker
 from keepstep.core.job.protection.self_checks import SCRIPT, why_check_fails
+from keepstep.core.job.protection.shared_mirrors import (
+    advance_sharing,
+    belongs_on_own_node,
+    is_in_one_nvlink_domain,
+)
 from keepstep.core.ranks import changed_ranks
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.nodes import UNDATED, AgentConnectionState
-from keepstep.core.state.protection.mirrors import MirrorState
+from keepstep.core.state.protection.mirrors import MirrorState, SharingStage
 from keepstep.core.text import name_ranks, size
 
 MAX_REFUSALS = 3  # other nodes that are asked before the rank's own
@@ -42,7 +48,8 @@ def decision_pending(state: JobState) -> bool:
 
 def _prefers_own_node(state: JobState, rank: int) -> bool:
     """Return whether a rank's mirror belongs in its own agent. Add the rank to `review` when this changes."""
-    return state.config.redundancy == "local" or rank in state.mirrors.locality.local
+    is_local = state.config.redundancy == "local" or rank in state.mirrors.locality.local
+    return is_local or belongs_on_own_node(state, rank)
 
 
 def mirror_helps(nodes: Iterable[str], *, several_nodes: bool) -> bool:
@@ -60,6 +67,7 @@ def update_mirrors(state: JobState, now_s: float) -> None:
     _notice_nodes(state, now_s)
     _expire_refusals(state, now_s)
     advance_locality(state, now_s)
+    advance_sharing(state, now_s)
     # Until a planned switch, the sources still write the mirrors.
     if mirrors.ranks_seen is not newest.ranks and not (state.moves.pending and mirrors.ranks_seen):
         moved = (
@@ -218,16 +226,12 @@ def _review(state: JobState, ranks: Iterable[int], now_s: float) -> None:
     mirrors, wanted = state.mirrors, list[int]()
     if state.transparent and why_check_fails(state, SCRIPT):  # no recovery or save will read a mirror
         mirrors.unneeded.update(mirrors.by_rank)
+        mirrors.sharing.owners.clear()
     elif state.config.redundancy == "mirror":
         wanted += ranks
     else:
         for shard in {state.protection.shards[rank] for rank in ranks if rank in state.protection.shards}:
-            replicas = state.ranks_with_shard(shard)
-            if _needs_mirror(state, replicas):
-                wanted += replicas
-            elif mirrors.by_rank:  # a replacement may still need it, so it is dropped after the incident
-                mirrors.unneeded.update(mirrored := mirrors.by_rank.keys() & replicas)
-                wanted += (rank for rank in mirrored if _is_required(state, rank))
+            wanted += _review_replica_set(state, state.ranks_with_shard(shard))
     mirrors.unneeded.difference_update(wanted)
     if not wanted:
         return
@@ -235,6 +239,10 @@ def _review(state: JobState, ranks: Iterable[int], now_s: float) -> None:
     for rank in sorted(wanted):
         known = mirrors.by_rank.get(rank)
         mirror = known or MirrorState()
+        if rank in mirrors.sharing.owners:
+            mirror = replace(mirror, shared_with=tuple(state.replicas_of(rank)))
+        elif mirror.shared_with and state.incident is None:  # else the replacements may still read it
+            mirror = replace(mirror, shared_with=())
         awaits_room = mirror.failure == "refused" and mirror.node not in mirror.refused_by
         if awaits_room and mirror.covered_on in state.moves.evacuated:  # the refusal came before the drain
             mirror = replace(mirror, refused_by=(*mirror.refused_by, mirror.node))
@@ -255,9 +263,26 @@ def _is_required(state: JobState, rank: int) -> bool:
     return rank in state.mirrors.by_rank and state.mirrors.by_rank[rank].required
 
 
-def _needs_mirror(state: JobState, replicas: Sequence[int]) -> bool:
-    nodes = (writer_node(state, rank) for rank in replicas)
-    return mirror_helps(nodes, several_nodes=state.mirrors.several_nodes)
+def _review_replica_set(state: JobState, replicas: Sequence[int]) -> list[int]:
+    """Return the ranks of a replica set that should have mirrors, and note the others' as unneeded."""
+    mirrors = state.mirrors
+    owner = replicas[0]
+    wanted: set[int] = set()
+    if is_in_one_nvlink_domain(state, replicas):
+        mirrors.sharing.owners.add(owner)
+        if mirrors.sharing.stage is not SharingStage.GIVEN_UP:
+            wanted.add(owner)
+    else:
+        mirrors.sharing.owners.discard(owner)
+        nodes = (writer_node(state, rank) for rank in replicas)
+        if mirror_helps(nodes, several_nodes=mirrors.several_nodes):
+            return list(replicas)
+    if mirrors.by_rank:
+        # A replacement may still need an unneeded mirror, so that is dropped after the incident.
+        mirrored = mirrors.by_rank.keys() & replicas
+        mirrors.unneeded.update(mirrored)
+        wanted.update(rank for rank in mirrored if _is_required(state, rank))
+    return list(wanted)
 
 
 def _choose_node(state: JobState, rank: int, mirror: MirrorState, picker: NodePicker, now_s: float) -> str:
@@ -278,8 +303,9 @@ def _choose_node(state: JobState, rank: int, mirror: MirrorState, picker: NodePi
         return other
     if valid and (mirror.node not in state.moves.evacuated or own in state.moves.draining):
         return mirror.node
-    # Its own agent outlives the worker, but so would a replica on the same node.
-    helps = state.config.redundancy == "mirror" or mirror.required or not state.replicas_of(rank)
+    # Its own agent outlives the worker, but so would a replica on the same node, unless they share NVLink.
+    is_wanted = state.config.redundancy == "mirror" or mirror.required or bool(mirror.shared_with)
+    helps = is_wanted or not state.replicas_of(rank)
     if own not in usable:  # the rank is vacant, and is reviewed when it has a worker again
         return mirror.node if mirror.node not in mirror.refused_by else ""
     return own if helps and own not in mirror.refused_by else ""
@@ -334,7 +360,7 @@ def _report_coverage(state: JobState) -> None:
     if not mirrors.complete or not mirrors.assigned():
         return
     if not mirrors.summarized:
-        nodes = {rank: writer_node(state, rank) for rank in mirrors.by_rank}
+        nodes = {rank: writer_node(state, rank) for rank in (*mirrors.by_rank, *mirrors.owners())}
         state.log(cost_line(summary := mirror_summary(mirrors.by_rank, nodes, state.config.redundancy)))
         mirrors.logged_step_bytes = summary["step_bytes"]
     elif mirrors.outage:

@@ -202,7 +202,8 @@ def colocation_warnings(state: JobState, ranks: Sequence[int]) -> list[str]:
         return lines
     for rank in ranks:
         own, replica_ranks = state.node_of_rank(rank), state.replicas_of(rank)
-        if len(replica_ranks) > MAX_REPLICAS_CONSIDERED or state.mirrors.assigned().get(rank, own) != own:
+        mirror_node = state.mirrors.assigned().get(state.mirrors.owner_of(rank), own)
+        if len(replica_ranks) > MAX_REPLICAS_CONSIDERED or mirror_node != own:
             continue
         near = [replica for replica in replica_ranks if state.node_of_rank(replica) == own]
         others = [replica for replica in replica_ranks if replica not in near]

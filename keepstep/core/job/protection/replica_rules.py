@@ -15,7 +15,7 @@ from keepstep.core.replicas.table import MAX_ROWS, Holder, ReplicaTable
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.protection.mirrors import ABOUT as MIRRORS_NOTE
-from keepstep.core.state.protection.mirrors import Mirrors, MirrorState
+from keepstep.core.state.protection.mirrors import Mirrors, MirrorState, owners_in
 
 ABOUT = "state"  # `about` value of the ledger note that stores the table
 
@@ -24,8 +24,8 @@ def state_described(state: JobState, event: StateDescribed) -> bool:
     """Record one rank's description. If it completes the table, persist the table and return True."""
     if not state.is_member(event.worker) or state.rank_of(event.worker) != event.rank:
         return False
-    if event.uses_gpu and state.config.replace_unit == "auto" and not state.members.whole_nodes:
-        state.members.keep_nodes_whole()
+    if event.uses_gpu and not state.protection.uses_gpus:
+        state.note_gpu_use()
         state.persist("note", {"about": "uses_gpus"})
     if event.shard:  # a replacement sends no fingerprint, and its predecessor may not have either
         state.protection.shards[event.rank] = event.shard
@@ -84,7 +84,7 @@ def _table(
     mirrors: Mapping[int, MirrorState],
     config: JobConfig | None,
 ) -> dict[str, Any]:
-    nodes = {rank: held_by[rank].node for rank in mirrors if rank in held_by}
+    nodes = {rank: holder.node for rank, holder in held_by.items()}
     return {
         **replica_table.table(held_by),
         "mirrors": mirror_summary(mirrors, nodes, config.redundancy if config else None),
@@ -93,18 +93,30 @@ def _table(
 
 
 def _rank_row(
-    rank: int, holder: Holder | None, mirror: MirrorState | None, backups: Sequence[Mapping[str, str]]
+    rank: int,
+    holder: Holder | None,
+    mirrors: Mapping[int, MirrorState],
+    owner: int | None,
+    backups: Sequence[Mapping[str, str]],
 ) -> dict[str, Any]:
-    """Describe where a rank runs, and where its mirror and the backups of its per-rank state are."""
-    node, facts = holder.node if holder else None, mirror or MirrorState()
+    """Describe where a rank runs, and where its mirror and the backups of its per-rank state are.
+
+    Args:
+        owner: The replica whose mirror it shares, if any. Only that one's row has the mirror's costs.
+    """
+    node = holder.node if holder else None
+    mirror = mirrors.get(rank if owner is None else owner)
+    place = mirror or MirrorState()
+    facts = mirrors.get(rank) or MirrorState()
     return {
         "rank": rank,
         "worker": holder.worker if holder else None,
         "node": node,
         "backup_nodes": [found[node] for found in backups if node is not None and node in found],
         "mirror": coverage(mirror),
-        "mirror_node": facts.node or None,
-        "covered_on": facts.covered_on or None,
+        "mirror_node": place.node or None,
+        "covered_on": place.covered_on or None,
+        "mirror_owner": owner,
         "mirror_reason": facts.reason,
         "mirror_bytes": facts.memory_bytes,
         "step_bytes": facts.step_bytes,
@@ -125,7 +137,10 @@ def table_with_summary(
     shown: Sequence[int] = range(replica_table.world_size)
     if len(shown) > MAX_ROWS:
         shown = sorted([*dict.fromkeys([*table["mirrors"]["uncovered_ranks"], *range(MAX_ROWS)])][:MAX_ROWS])
-    table["ranks"] = [_rank_row(rank, held_by.get(rank), mirrors.get(rank), backups) for rank in shown]
+    owners = owners_in(mirrors)
+    table["ranks"] = [
+        _rank_row(rank, held_by.get(rank), mirrors, owners.get(rank), backups) for rank in shown
+    ]
     table["ranks_left_out"] = replica_table.world_size - len(shown)
     line = (
         replica_line(table)[0]

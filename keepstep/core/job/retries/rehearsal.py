@@ -65,8 +65,12 @@ def _why_unsafe(state: JobState, protection: Protection) -> str | None:
         and state.members.workers[state.generations[-1].ranks[0]].step
     ):
         return "protection is still starting"
-    if state.mirrors.uncovered:
-        return f"no complete mirror covers {name_ranks(sorted(state.mirrors.uncovered))}"
+    # Replicas for whose shared mirror there is no node stash their tensors instead.
+    mirrors = state.mirrors.by_rank
+    if uncovered := [
+        rank for rank in state.mirrors.uncovered if mirrors[rank].node or not mirrors[rank].is_optional
+    ]:
+        return f"no complete mirror covers {name_ranks(sorted(uncovered))}"
     if why := state.verification.state_differs or next(
         iter(state.verification.changed_inputs.values()), None
     ):

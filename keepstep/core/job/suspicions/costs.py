@@ -63,7 +63,7 @@ def awaited_mirror_nodes(state: JobState) -> set[str]:
     mirrors = state.mirrors.by_rank
     return {
         mirrors[rank].covered_on
-        for rank in ranks & mirrors.keys()
+        for rank in mirrors.keys() & map(state.mirrors.owner_of, ranks)
         if mirrors[rank].covered_on in state.node_health.suspected
         and not state.nodes[mirrors[rank].covered_on].agent_exited
         and not any(live_holders(state, rank))

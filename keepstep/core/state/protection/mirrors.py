@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
 from keepstep.core.events import MirrorChanged
+from keepstep.core.overhead import OverheadTimed
 
 ABOUT = "mirrors"  # `about` value of the ledger note that stores changed mirrors
 # Workers sum their waits over windows that have both. In six steps, a mirror renews each of its bases.
@@ -21,6 +23,7 @@ class MirrorState:
     Attributes:
         node: The assigned node, or empty if no node can hold it.
         refused_by: The nodes that had too little memory for it.
+        shared_with: The rank's replicas, if they are rebuilt from this mirror too.
     """
 
     node: str = ""
@@ -32,6 +35,12 @@ class MirrorState:
     step_bytes: int = 0
     interval: int = 0
     required: bool = False
+    shared_with: tuple[int, ...] = ()
+
+    @property
+    def is_optional(self) -> bool:
+        """Whether it is needed only if all replicas fail together."""
+        return bool(self.shared_with) and not self.required
 
 
 class MoveProgress(NamedTuple):
@@ -141,6 +150,66 @@ class MirrorLocality:
         )
 
 
+class SharingStage(enum.StrEnum):
+    """How far `auto` has reduced the shared mirrors because of their cost."""
+
+    KEPT = "kept"
+    LOCAL = "local"
+    GIVEN_UP = "given_up"
+
+
+@dataclass(slots=True, kw_only=True)
+class MirrorSharing:
+    """The replica sets that share a mirror, and its cost. The ledger omits what is found or measured again.
+
+    Attributes:
+        owners: The first rank of each replica set that is within one NVLink domain, even if its mirror is given up.
+        stage: It returns to KEPT at `retry_s`.
+        overhead: What the mirrors added to the steps before the last reduction.
+        attempt_cost_s: The time that they took in the windows that led to this stage.
+        retries: How often the interval between attempts has doubled.
+        now_s: The time of the last event.
+        costly_windows: The latest windows, if the mirrors were too costly in all that ended since `costly_since_s`.
+        has_warned: Whether the log says that costly mirrors are kept.
+    """
+
+    owners: set[int] = field(default_factory=set)
+    stage: SharingStage = SharingStage.KEPT
+    overhead: float = 0.0
+    attempt_cost_s: float = 0.0
+    retries: int = 0
+    retry_s: float = 0.0
+    now_s: float = 0.0
+    costly_windows: list[OverheadTimed] = field(default_factory=list)
+    costly_since_s: float = 0.0
+    has_warned: bool = False
+
+    def after_restart(self) -> MirrorSharing:
+        """Return the decisions without the sets and the measurements. New workers pay the same cost."""
+        return self.from_note(self.note(), clock_shift_s=0.0)
+
+    def note(self) -> dict[str, Any]:
+        """Return the decisions as a ledger note."""
+        return {
+            "about": "mirror_sharing",
+            "stage": self.stage.value,
+            "overhead": self.overhead,
+            "attempt_cost_s": self.attempt_cost_s,
+            "retries": self.retries,
+            "retry_at_s": self.retry_s,
+        }
+
+    @staticmethod
+    def from_note(body: Mapping[str, Any], clock_shift_s: float) -> MirrorSharing:
+        return MirrorSharing(
+            stage=SharingStage(body["stage"]),
+            overhead=body["overhead"],
+            attempt_cost_s=body["attempt_cost_s"],
+            retries=body["retries"],
+            retry_s=body["retry_at_s"] + clock_shift_s,
+        )
+
+
 @dataclass(slots=True)
 class Mirrors:
     """All mirrors of a job, with indexes that keep each event's cost independent of the job's size.
@@ -166,6 +235,7 @@ class Mirrors:
 
     by_rank: dict[int, MirrorState] = field(default_factory=dict)
     locality: MirrorLocality = field(default_factory=MirrorLocality)
+    sharing: MirrorSharing = field(default_factory=MirrorSharing)
     uncovered: set[int] = field(default_factory=set)
     former_nodes: dict[int, str] = field(default_factory=dict)
     unreachable_s: dict[int, float] = field(default_factory=dict)
@@ -189,6 +259,7 @@ class Mirrors:
     warned_s: float | None = None
     _unsaved: set[int] = field(default_factory=set)
     _assigned: dict[int, str] | None = None
+    _owners: dict[int, int] | None = None
 
     def put(self, rank: int, mirror: MirrorState | None) -> None:
         """Set a rank's mirror, or with None record that it needs none."""
@@ -204,8 +275,11 @@ class Mirrors:
             self.former_nodes[rank] = mirror.covered_on
         else:
             self.former_nodes.pop(rank, None)
+        if before is None or mirror is None or before.shared_with != mirror.shared_with:
+            self._owners = None
         if (before.node if before else "") != (mirror.node if mirror else ""):
             self._assigned = None
+            self._owners = None
             self.unreachable_s.pop(rank, None)
             if mirror is None or not mirror.node:
                 self.locality.forget(rank)
@@ -220,6 +294,19 @@ class Mirrors:
         if self._assigned is None:
             self._assigned = {rank: one.node for rank, one in self.by_rank.items() if one.node}
         return self._assigned
+
+    def owners(self) -> Mapping[int, int]:
+        """Map the ranks without a mirror of their own to the replicas whose assigned mirrors they share.
+
+        The same object is returned until that may have changed.
+        """
+        if self._owners is None:
+            self._owners = owners_in(self.by_rank)
+        return self._owners
+
+    def owner_of(self, rank: int) -> int:
+        """Return the rank whose mirror would restore `rank`, which is that rank itself unless it shares one."""
+        return self.owners().get(rank, rank)
 
     @property
     def complete(self) -> bool:
@@ -236,14 +323,27 @@ class Mirrors:
     def restore(self, body: Mapping[str, Any]) -> None:
         """Apply a note from `take_changes`."""
         for rank, row in body["ranks"].items():
-            self.put(
-                int(rank),
-                None if row is None else MirrorState(**{**row, "refused_by": tuple(row["refused_by"])}),
-            )
+            self.put(int(rank), None if row is None else _from_body(row))
         self.saved_uncovered = not self.complete
         self.summarized = self.summarized or (self.complete and bool(self.assigned()))
         self._unsaved.clear()
 
 
+def owners_in(mirrors: Mapping[int, MirrorState]) -> dict[int, int]:
+    """Return `Mirrors.owners` for these mirrors."""
+    return {
+        rank: owner
+        for owner, mirror in mirrors.items()
+        if mirror.node
+        for rank in mirror.shared_with
+        if rank not in mirrors
+    }
+
+
 def _body(mirror: MirrorState) -> dict[str, Any]:
-    return {**asdict(mirror), "refused_by": list(mirror.refused_by)}
+    return {**asdict(mirror), "refused_by": list(mirror.refused_by), "shared_with": list(mirror.shared_with)}
+
+
+def _from_body(row: Mapping[str, Any]) -> MirrorState:
+    shared_with = tuple(row.get("shared_with", ()))  # releases up to 0.6.0 shared no mirrors
+    return MirrorState(**{**row, "refused_by": tuple(row["refused_by"]), "shared_with": shared_with})

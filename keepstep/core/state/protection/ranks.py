@@ -15,6 +15,7 @@ class ProtectionState:
 
     Attributes:
         shards: By rank, the identity of the bytes that it must hold.
+        uses_gpus: Whether some rank has reported that it uses a GPU.
         divergence: How replicas were found to differ.
         backup_nodes: By node, its backup node.
         missing_backups: By worker, why it has no backup.
@@ -28,6 +29,7 @@ class ProtectionState:
 
     replicas: ReplicaTable
     shards: dict[int, str] = field(default_factory=dict)
+    uses_gpus: bool = False
     fingerprints: FingerprintHistory = field(default_factory=FingerprintHistory)
     comparisons: ComparisonState = field(default_factory=ComparisonState)
     divergence: str | None = None

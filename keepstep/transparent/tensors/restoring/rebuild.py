@@ -54,6 +54,11 @@ def exceeds_replica(record: Sequence[bytes]) -> bool:
     return bool(pages.decode(record[:2]).header.get(MIRRORED, {}).get("private"))
 
 
+def gradients_digest(record: Sequence[bytes]) -> int:
+    """Return a digest of the gradients of a snapshot's update, which is equal on replicas."""
+    return int(pages.decode(record[:2]).header["digests"]["update"])
+
+
 def left_to_peers(record: Sequence[bytes]) -> list[str]:
     """Return the fingerprints of the storages that are in neither a snapshot nor its mirror."""
     return pages.decode(record[:2]).header.get(MIRRORED, {}).get("shared", [])

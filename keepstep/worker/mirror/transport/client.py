@@ -35,7 +35,7 @@ from keepstep.worker.mirror.transport.writer import receive_reply
 Entry: TypeAlias = MirrorEntry
 
 STALL_TIMEOUT_S = 10.0  # without progress
-MAX_NEAR_READERS = 8
+MAX_NEAR_READERS = 10  # the own node, the sample of an agent's search, and the nodes of a moving mirror
 _NO_ROUTE = (errno.EHOSTUNREACH, errno.ENETUNREACH)
 
 

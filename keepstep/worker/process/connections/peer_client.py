@@ -50,6 +50,7 @@ class PeerDirectory:
         self._backups: Mapping[str, str] = {}
         self._mirror_nodes: Mapping[int, str] = {}
         self._former_mirror_nodes: Mapping[int, str] = {}
+        self._mirror_owners: Mapping[int, int] = {}
         self.mirrors_pending = True  # the controller has not decided yet which ranks are mirrored
 
     def note(self, announce: Announce) -> None:
@@ -61,6 +62,7 @@ class PeerDirectory:
             self._peers, self._backups = announce.peers, announce.backups_of(self._identity.node)
             self._mirror_nodes, self.mirrors_pending = announce.mirrors, announce.mirrors_pending
             self._former_mirror_nodes = announce.former_mirrors
+            self._mirror_owners = announce.mirror_owners
 
     @property
     def has_mirrors(self) -> bool:
@@ -70,6 +72,14 @@ class PeerDirectory:
     def mirror_node(self, rank: int) -> str:
         """Return the node that is to hold the mirror of `rank`, or "" if the rank is not mirrored."""
         return self._mirror_nodes.get(rank, "")
+
+    def mirror_owner(self, rank: int) -> int:
+        """Return the rank whose mirror would restore `rank`, which is that rank itself unless it shares one."""
+        return self._mirror_owners.get(rank, rank)
+
+    def mirror_sharers(self, owner: int) -> list[int]:
+        """Return the other ranks that the mirror of `owner` would restore."""
+        return [rank for rank, its_owner in self._mirror_owners.items() if its_owner == owner]
 
     def covering_node(self, rank: int) -> str:
         """Like `mirror_node`, but return the previous node while the mirror moves."""

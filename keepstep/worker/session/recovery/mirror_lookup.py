@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from keepstep import clock
-from keepstep.core.types import Lineage
+from keepstep.core.types import Course, Lineage
 from keepstep.errors import KeepstepError, ProtectionError
 from keepstep.worker.mirror.rebuild import RebuildError, Rebuilt, reachable, rebuild
 from keepstep.worker.mirror.shard.codec import CODEC
@@ -14,6 +14,7 @@ from keepstep.worker.mirror.shard.shard import Shard
 from keepstep.worker.mirror.transport.client import MirrorReader
 from keepstep.worker.session.recovery.mirror_assignment import MirrorAssignment
 from keepstep.worker.session.session import Session
+from keepstep.worker.session.store_errors import StoreErrorGuard
 from keepstep.worker.session.timeouts import timeout_s
 
 OUTAGE_POLL_S = 0.5
@@ -40,23 +41,39 @@ class MirrorLookup:
         self._found: dict[Lineage, MirrorReader] = {}
         # By node; never voted again, or recovery would not end.
         self._failed: set[tuple[str, Lineage]] = set()
+        self._owner = -1  # under whose rank they are stored
         session.on_abort.append(self.close)
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the mirrors of the last lookup are this rank's, and not those of a replica."""
+        return self._owner == self._session.rank
+
+    @property
+    def owner(self) -> int:
+        """The rank whose mirrors the last lookup has opened."""
+        return self._owner
 
     def before_vote(self, replicas: Sequence[int] = ()) -> None:
         """Set the lineages that the vote lists. Call before `Connected`.
 
         Args:
-            replicas: The ranks whose stash to look for if this rank has no mirror. It is stored under the lowest.
+            replicas: The ranks whose stash to look for unless this rank has a mirror to itself. It is stored under
+                the lowest.
         """
         session = self._session
         rank = self._session.rank
         self.close()
-        if session.machine.needs_mirror and rank is not None and session.directory.mirror_node(rank):
-            self._look_up(rank)
+        if not session.machine.needs_mirror or rank is None:
+            mirrored = self.earlier_steps()
+        elif session.directory.mirror_node(owner := session.directory.mirror_owner(rank)):
+            # The replicas of a shared mirror also stash under its owner's rank.
+            stashers = replicas if session.directory.mirror_sharers(owner) else ()
+            self._look_up(owner, stashers)
             if not self._found:
-                self._outlast_outage(rank)
+                self._outlast_outage(owner, stashers)
             mirrored = tuple(self._found)
-        elif session.machine.needs_mirror and replicas:
+        elif replicas:
             self._look_up(min(replicas), replicas)
             mirrored = tuple(self._found)
         else:
@@ -74,10 +91,14 @@ class MirrorLookup:
             one for one in own.mirror.reachable if one.step < step and (own.node, one) not in self._failed
         )
 
-    def reader_for(self, lineage: Lineage) -> MirrorReader:
-        """Return the mirror that reaches `lineage`. Raises ProtectionError."""
+    def reader_for(self, lineage: Lineage, *, prefers_mirror: bool = False) -> MirrorReader:
+        """Return the mirror or stash that reaches `lineage`. Raises ProtectionError."""
         if not self._readers and (rank := self._session.rank) is not None:
-            self._look_up(rank)
+            self._look_up(self._session.directory.mirror_owner(rank))
+        if prefers_mirror and lineage in self._found:
+            usable = (reader for reader in self._readers if (reader.node, lineage) not in self._failed)
+            mirrors = (reader for reader in usable if lineage in reachable(reader))
+            self._found[lineage] = next(mirrors, self._found[lineage])
         reader = self._found.get(lineage)
         if reader is None:
             self.reject(lineage)
@@ -92,6 +113,27 @@ class MirrorLookup:
         except RebuildError as error:
             self.reject(lineage)
             raise ProtectionError(f"cannot rebuild from the mirror on {reader.node}: {error}") from error
+
+    def finish_reading(self) -> None:
+        """Call once the rank has its state. The owner of a shared mirror waits here until no replica reads it.
+
+        Its next step would replace the entries. It counts as a live replica by now, so if the wait fails or times out,
+        the others can copy from it in the next generation.
+        """
+        session = self._session
+        with session.lock:
+            generation = session.machine.generation
+            plan = session.machine.recovery_plan
+            store = session.store
+            rank = session.rank
+        if generation is None or plan is None or store is None or rank is None:
+            return
+        with StoreErrorGuard(session, "a replica may not have finished reading the mirror").using(store):
+            if session.directory.mirror_owner(rank) != rank:
+                store.set(f"rebuilt/{rank}", b"1")
+            for replica in session.directory.mirror_sharers(rank):
+                if plan.courses[generation.ranks[replica]] is Course.REBUILD:
+                    store.get_within(f"rebuilt/{replica}", timeout_s(session, "copy"))
 
     def reject(self, lineage: Lineage) -> None:
         """Never vote for `lineage` from this mirror again, unless a newer generation explains the failure."""
@@ -110,7 +152,7 @@ class MirrorLookup:
         for reader in readers:
             reader.close()
 
-    def _outlast_outage(self, rank: int) -> None:
+    def _outlast_outage(self, rank: int, replicas: Sequence[int]) -> None:
         """Look again once the mirror's node answers, because a vote without the mirror may roll the job back.
 
         The controller decides how long that node gets. When it gives the node up, it withdraws its address.
@@ -125,12 +167,19 @@ class MirrorLookup:
             if session.copying.wait(OUTAGE_POLL_S) or clock.running_s() > deadline_s:
                 return
         self.close()
-        self._look_up(rank)
+        self._look_up(rank, replicas)
 
     def _look_up(self, rank: int, replicas: Sequence[int] = ()) -> None:
         session = self._session
         is_writer = self._assignment is not None and bool(self._assignment.node)  # must not fence itself
-        generation = None if is_writer or replicas else session.generation_number
+        # Only the rank's own successor fences earlier writers, and a stash without a mirror has none.
+        fences = (
+            rank == session.rank
+            and not is_writer
+            and not (replicas and not session.directory.mirror_node(rank))
+        )
+        generation = session.generation_number if fences else None
+        self._owner = rank
         self._readers = session.mirrors.lookup(
             rank, generation, near=session.identity.node if replicas else "", replicas=replicas
         )

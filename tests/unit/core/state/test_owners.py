@@ -48,7 +48,7 @@ OWNERS = {
     "policy": ("failures/policy_actions",),
     "policy_quarantined": ("failures/policy_actions",),
     "protection": ("protection", "divergence"),
-    "mirrors": ("protection/mirrors", "protection/mirror_locality"),
+    "mirrors": ("protection/mirrors", "protection/mirror_locality", "protection/shared_mirrors"),
     "verification": ("protection/verification", "protection/notices", "protection/inputs"),
     "checkpoints": CHECKPOINTS,
     "spare_pool": ("scheduling/spare_checks",),

@@ -113,7 +113,9 @@ class Session:
         )
         self.checks = SimpleNamespace(passed=lambda _: effect("replica check passed"))
         self.store = Store()
-        self.directory = SimpleNamespace(has_mirrors=False, mirror_node=lambda _: "")
+        self.directory = SimpleNamespace(
+            has_mirrors=False, mirror_node=lambda _: "", mirror_owner=lambda rank: rank
+        )
         for name in ("groups", "link", "identity", "mirrors", "log"):
             setattr(self, name, mock.Mock())
 
@@ -222,6 +224,9 @@ class Rank:
         monkeypatch.setattr(rank_mirror, "stash_tensors", self._stash)
         monkeypatch.setattr(
             sources, "restorable", lambda _: [self.session.machine.lineage] if self.is_stored else []
+        )
+        monkeypatch.setattr(
+            sources, "stashed_lineage", lambda _: self.session.machine.lineage if self.is_stored else None
         )
         mirrors = self.session.mirrors
         mirrors.lookup = lambda rank, _, near: self.effect(f"look up {rank}", [mock.Mock()])
@@ -385,7 +390,9 @@ def test_mirrored_rank_stays_in_the_barrier_if_only_it_has_gradients_that_may_be
     digests = [{lineage.digest for lineage in mirror} for mirror in (lost_mirror, own_mirror)]
     monkeypatch.setattr(recovery, "stored_digests", lambda _, rank, is_mirrored: digests[rank])
     survivor.assignment.node = "n1"
-    survivor.session.directory = SimpleNamespace(has_mirrors=True, mirror_node=lambda _: "n1")
+    survivor.session.directory = SimpleNamespace(
+        has_mirrors=True, mirror_node=lambda _: "n1", mirror_owner=lambda rank: rank
+    )
     survivor.session.store.peer = peer
     survivor.session.dispatch(events.GradientsCompleted())
     assert survivor.connect(PEER_REPLACED)[-1] == last_effect
@@ -596,6 +603,15 @@ def test_rank_does_not_repeat_the_stash_of_a_replica(survivor):
     survivor.restart = {1, 2}
     survivor.is_stored = True
     assert survivor.vote(PEER_REPLACED) == [KEEPS, "stash shared as 0", "look up 0", CANNOT_REPLAY]
+
+
+@pytest.mark.parametrize("is_divided", [True, False])
+def test_rank_relies_on_a_replicas_mirror_only_if_its_snapshot_complements_one(
+    survivor: Rank, monkeypatch: pytest.MonkeyPatch, is_divided: bool
+) -> None:
+    monkeypatch.setattr(sources, "restorable", lambda _: [survivor.session.machine.lineage])
+    survivor.thread._mirror._is_divided = is_divided
+    assert ("stash as 0" in survivor.connect(PEER_REPLACED)) != is_divided
 
 
 def test_donor_is_no_replica_that_stays(survivor):
