@@ -20,7 +20,7 @@ from keepstep.transparent.sandbox.originals import posix
 _CACHE_VARIABLES = (
     *("HF_HUB_CACHE", "HF_DATASETS_CACHE", "HF_MODULES_CACHE", "HF_XET_CACHE"),
     *("TORCHINDUCTOR_CACHE_DIR", "TORCH_EXTENSIONS_DIR", "TRITON_CACHE_DIR", "CUDA_CACHE_PATH"),
-    "VLLM_CACHE_ROOT",
+    *("VLLM_CACHE_ROOT", "DG_JIT_CACHE_DIR"),
 )
 _BASE_VARIABLES = ("HOME", "XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME")
 _KERNEL = re.compile(
@@ -155,7 +155,7 @@ def _find_caches(
     folders = [f"{hugging_face}/{name}" for name in ("hub", "datasets", "modules", "xet")]
     folders += [f"{torch or cache + '/torch'}/hub", f"{cache}/torch/kernels", f"{cache}/torch_extensions"]
     folders += [f"{home}/.triton", f"{home}/.nv", inductor, *filter(None, named)]
-    folders += [f"{cache}/vllm", f"{home}/.cache/flashinfer"]
+    folders += [f"{cache}/vllm", f"{home}/.cache/flashinfer", f"{home}/.deep_gemm"]
     spelled = (os.path.abspath(os.path.expanduser(folder)) for folder in folders)
     canonical = (paths.mounts().resolve(folder) or folder for folder in spelled)
     return tuple(folder for folder in canonical if not paths.within(start_directory, folder))

@@ -28,7 +28,7 @@ _SYSTEM = re.compile(
     r"|/dev/shm/(sem\.|torch_|nccl|psm_|pym-|cuda)(?=[^/]*$)"
 )
 _COMPILER_CACHE = re.compile(
-    r"/(\.triton|\.nv|kernels|torch_extensions|torchinductor_[^/]*|vllm|flashinfer)$"
+    r"/(\.triton|\.nv|kernels|torch_extensions|torchinductor_[^/]*|vllm|flashinfer|\.deep_gemm)$"
 )
 _COMPILER_VARIABLES = (
     "TORCHINDUCTOR_CACHE_DIR",
@@ -36,6 +36,7 @@ _COMPILER_VARIABLES = (
     "TRITON_CACHE_DIR",
     "CUDA_CACHE_PATH",
     "VLLM_CACHE_ROOT",
+    "DG_JIT_CACHE_DIR",
 )
 
 

@@ -451,18 +451,35 @@ static FILE *hook_popen(text command, text mode) {
     return stream;
 }
 
+/* NVIDIA's driver opens the files of cuModuleLoad and the like itself. It writes only to devices, its cache and logs. */
+
+static int hook_driver_openat(int at, text path, int flags, mode_t mode) {
+    return writes(flags) ? openat(at, path, flags, mode) : hook_openat(at, path, flags, mode);
+}
+SAME(driver_open, (text path, int flags, mode_t mode), driver_openat(AT_FDCWD, path, flags, mode))
+
+static FILE *hook_driver_fopen(text path, text mode) {
+    return writes(flags_of(mode)) ? fopen(path, mode) : hook_fopen(path, mode);
+}
+
 #define HOOK(name) {#name, hook_##name}
 #define WITH_64(name) HOOK(name), {#name "64", hook_##name}
 #define ALSO_IN_INTERPRETER(name) {#name, hook_##name, true}
+#define OPENING(for_open, for_openat, for_fopen)                                                        \
+    {"open", for_open}, {"open64", for_open}, {"__open_2", for_open}, {"__open64_2", for_open},         \
+    {"openat", for_openat}, {"openat64", for_openat}, {"__openat_2", for_openat}, {"__openat64_2", for_openat}, \
+    {"fopen", for_fopen}, {"fopen64", for_fopen}
+#define LOOKING_UP                                                                                            \
+    WITH_64(stat), WITH_64(lstat), WITH_64(fstatat), WITH_64(__xstat), WITH_64(__lxstat), WITH_64(__fxstatat), \
+    HOOK(statx), HOOK(access), HOOK(faccessat), HOOK(realpath), {"__realpath_chk", hook_realpath}
+
+struct hook driver_hooks[] = {OPENING(hook_driver_open, hook_driver_openat, hook_driver_fopen), LOOKING_UP, {NULL}};
 
 struct hook hooks[] = {
-    WITH_64(open), WITH_64(openat), WITH_64(creat), WITH_64(fopen), WITH_64(freopen), WITH_64(truncate),
-    {"__open_2", hook_open}, {"__open64_2", hook_open}, {"__openat_2", hook_openat}, {"__openat64_2", hook_openat},
-    WITH_64(stat), WITH_64(lstat), WITH_64(fstatat), WITH_64(__xstat), WITH_64(__lxstat), WITH_64(__fxstatat),
-    HOOK(statx), HOOK(access), HOOK(faccessat), HOOK(eaccess), {"euidaccess", hook_eaccess},
+    OPENING(hook_open, hook_openat, hook_fopen), WITH_64(creat), WITH_64(freopen), WITH_64(truncate),
+    LOOKING_UP, HOOK(eaccess), {"euidaccess", hook_eaccess},
     WITH_64(statfs), WITH_64(statvfs), HOOK(pathconf), HOOK(readlink), HOOK(readlinkat),
-    HOOK(getxattr), HOOK(lgetxattr), HOOK(listxattr), HOOK(llistxattr),
-    HOOK(chdir), HOOK(getcwd), HOOK(realpath), {"__realpath_chk", hook_realpath},
+    HOOK(getxattr), HOOK(lgetxattr), HOOK(listxattr), HOOK(llistxattr), HOOK(chdir), HOOK(getcwd),
     HOOK(opendir), HOOK(fdopendir), {"readdir", next_in_listing}, {"readdir64", next_in_listing},
     {"rewinddir", rewind_listing}, {"closedir", end_listing},
     HOOK(mkdir), HOOK(mkdirat), HOOK(mkfifo), HOOK(mkfifoat), HOOK(mknod), HOOK(mknodat), HOOK(symlink), HOOK(symlinkat),

@@ -17,10 +17,11 @@ const char *library_path;
 
 /* In the worker, file_api.py has translated the interpreter's paths already. */
 static bool is_worker;
-/* NVIDIA's libraries write only to devices, their cache and their logs. The others implement the originals. */
+/* These get `driver_hooks`, which translate only reads. */
+static const char *const DRIVER[] = {"/libcuda.so", "/libnvidia-", NULL};
+/* NCCL writes only to devices and its logs. The others implement the originals. */
 static const char *const UNTOUCHED[] = {
-    "/libcuda.so", "/libnvidia-", "/libnccl.so", "/libc.so", "/libdl.so", "/libpthread.so", "/librt.so",
-    "/ld-linux", "linux-vdso", NULL,
+    "/libnccl.so", "/libc.so", "/libdl.so", "/libpthread.so", "/librt.so", "/ld-linux", "linux-vdso", NULL,
 };
 
 /* The dynamic linker's counters, and how many libraries a scan has passed. */
@@ -43,9 +44,9 @@ static bool is_part_of_python(const char *path) {
     return !*path || is_standard_module || strstr(path, "/libpython3");
 }
 
-static struct hook *hook_named(const char *name) {
+static struct hook *hook_named(struct hook *table, const char *name) {
     if (name[0] == '_' && name[1] == 'Z') return NULL; /* most names are those of C++ */
-    for (struct hook *hook = hooks; hook->name; hook++)
+    for (struct hook *hook = table; hook->name; hook++)
         if (*hook->name == *name && !strcmp(hook->name, name)) return hook;
     return NULL;
 }
@@ -92,9 +93,10 @@ static void patch_table(const struct dl_phdr_info *library, long table_tag, long
     const char *names = dynamic_table(library, DT_STRTAB);
     size_t count = dynamic_value(library, size_tag) / sizeof *table;
     bool is_interpreter = is_worker && is_part_of_python(library->dlpi_name);
+    struct hook *wanted = is_among(library->dlpi_name, DRIVER) ? driver_hooks : hooks;
     for (size_t index = first; index < count; index++) {
         const Elf64_Sym *symbol = &symbols[ELF64_R_SYM(table[index].r_info)];
-        struct hook *hook = symbol->st_name && !symbol->st_shndx ? hook_named(names + symbol->st_name) : NULL;
+        struct hook *hook = symbol->st_name && !symbol->st_shndx ? hook_named(wanted, names + symbol->st_name) : NULL;
         if (!hook || (is_interpreter && !hook->applies_to_interpreter)) continue;
         void **slot = (void **)(library->dlpi_addr + table[index].r_offset);
         /* A slot may be unbound, or bound to an older version. Anything else is a variable, which may have changed. */
@@ -149,7 +151,7 @@ static __attribute__((noinline)) void patch_new_libraries(void) {
 void *hook_dlsym(void *handle, const char *name) {
     if (state->is_active) {
         patch_new_libraries();
-        struct hook *hook = handle == RTLD_NEXT ? NULL : hook_named(name);
+        struct hook *hook = handle == RTLD_NEXT ? NULL : hook_named(hooks, name);
         if (hook && hook->original && dlsym(handle, name) == hook->original) return hook->replacement;
     }
     /* RTLD_NEXT and RTLD_DEFAULT depend on the caller, so this must compile to a jump. */
@@ -170,6 +172,10 @@ static bool leave_environment(void) {
     return false;
 }
 
+static void find_originals(struct hook *table) {
+    for (struct hook *hook = table; hook->name; hook++) hook->original = dlsym(RTLD_DEFAULT, hook->name);
+}
+
 static __attribute__((constructor)) void start(void) {
     Dl_info found;
     int code = errno;
@@ -183,7 +189,8 @@ static __attribute__((constructor)) void start(void) {
     close(descriptor);
     if (state != MAP_FAILED && state->is_active) {
         filter_handles_writes = close(FILTER_PROBE) == 0;
-        for (struct hook *hook = hooks; hook->name; hook++) hook->original = dlsym(RTLD_DEFAULT, hook->name);
+        find_originals(hooks);
+        find_originals(driver_hooks);
         dlerror();
         patch_new_libraries();
     }

@@ -57,6 +57,7 @@ struct hook {
 extern struct state *state;
 extern const char *library_path;
 extern struct hook hooks[];
+extern struct hook driver_hooks[];
 
 /* tree.c. Functions that fail set errno, and return false, NULL or -1. */
 const char *visible_path(const char *location);

@@ -46,6 +46,24 @@ extern "C" void run() {
     std::filesystem::remove_all("out");
 }
 """
+DRIVER = """
+#include <fcntl.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/stat.h>
+#include <unistd.h>
+int with_fopen(const char *path) { FILE *file = fopen(path, "rb"); return file ? fgetc(file) : -1; }
+int with_open(const char *path) {
+    struct stat status;
+    char first;
+    if (access(path, R_OK) || stat(path, &status) || !(path = realpath(path, NULL))) return -1;
+    return read(open(path, O_RDONLY), &first, 1) == 1 ? first : -1;
+}
+void write_logs(void) {
+    fclose(fopen("first.log", "w"));
+    close(open("second.log", O_WRONLY | O_CREAT, 0666));
+}
+"""
 # As on a kernel before 5.9. A Python child's operations then test the C library's hooks alone.
 WITHOUT_FILTER = "from keepstep.transparent.sandbox import children\nchildren._MIN_KERNEL = (999, 0)\n"
 OLD_COMPILER = ROOT / "build/old-compiler/bin"
@@ -84,6 +102,37 @@ def test_library_is_contained_while_its_caller_holds_the_gil(site, language, sou
         assert sorted(os.listdir("new")) == ["file", "moved"] and Path("new/moved/model").read_text() == "1"
     """
     run_contained(site, code)
+
+
+@pytest.mark.parametrize("name", ["libcuda.so.1", "libnvidia-ptxjitcompiler.so.1"])
+@pytest.mark.parametrize("options", [[], ["-O2", "-D_FORTIFY_SOURCE=2", "-D_FILE_OFFSET_BITS=64"]])
+def test_driver_reads_the_warm_ups_files_but_writes_real_ones(site, name, options):
+    compile_library(site.base / name, DRIVER, *options)
+    site.write({"replaced.cubin": "old", "kept.cubin": "kept"})
+    site.run(f"""
+        import ctypes
+        sandbox.enter()
+        driver = ctypes.CDLL(BASE / "{name}")
+        os.mkdir("cache")
+        Path("cache/kernel.cubin").write_text("compiled")
+        Path("replaced.cubin").write_text("new")
+        for load in (driver.with_fopen, driver.with_open):
+            assert bytes(map(load, (b"cache/kernel.cubin", b"replaced.cubin", b"kept.cubin"))) == b"cnk"
+            assert load(b"missing.cubin") == -1
+        driver.write_logs()
+    """)
+    names = sorted(path.name for path in site.cwd.iterdir())
+    assert names == ["first.log", "kept.cubin", "replaced.cubin", "second.log"]
+
+
+@pytest.mark.parametrize(
+    ("folder", "variable"), [("home/.deep_gemm", "UNUSED"), ("other", "DG_JIT_CACHE_DIR")]
+)
+def test_kernels_that_deep_gemm_compiles_are_kept_for_later_workers(site, folder, variable):
+    cache = site.base / folder
+    code = f"sandbox.enter()\nsubprocess.run('mkdir -p {cache}/cache/kernel', shell=True, check=True)"
+    site.run(code, **{variable: str(cache)})
+    assert (cache / "cache/kernel").is_dir()
 
 
 @pytest.mark.parametrize("setup", ["", WITHOUT_FILTER], ids=["filter", "no-filter"])
