@@ -560,6 +560,14 @@ class Agent:
         self._logs.thread.run(self._logs.move_spooled_output)
         self._diagnostics.ended(worker.number, event.status)
         self._notify(f"worker {worker.number} {describe_status(event.status, event.oom_killed)}", "info")
+        if worker.process.leftovers:
+            log.warning(
+                "worker %s has left processes that survive SIGKILL (PID %s): "
+                "slot %s is used again, although they may hold memory of its GPU",
+                worker.number,
+                ", ".join(map(str, worker.process.leftovers)),
+                worker.slot,
+            )
         self._resend.ended(worker.number)
         self._adoption.save()
         self._console_router.ended(worker.number, failed=failed)

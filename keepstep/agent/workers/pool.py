@@ -113,7 +113,9 @@ class WorkerProcess:
     killed_on_purpose: bool = False
     died_in: int | None = None
     waited_marker: tuple[int, ...] | None = None
-    dying: WorkerExited | None = None  # the early exit report, sent while the process is being killed
+    dying: WorkerExited | None = (
+        None  # the early exit report, sent while its process or group is still exiting
+    )
     before_init: bool = False
     prepare: Prepare | None = None  # resent when a spare that waited before init() reconnects
 
@@ -165,8 +167,8 @@ class WorkerProcess:
 class NodeWorkers:
     """The workers of this node.
 
-    `on_exit(worker, event)` runs once a process has exited and its segment has been read. For a process
-    killed by a signal it also runs earlier, as soon as the process stops executing.
+    `on_exit(worker, event)` runs once a process and its group have exited. For a process killed by a signal it
+    also runs earlier, as soon as the process stops executing. So it does for a failed one whose group is slow to exit.
     """
 
     def __init__(
@@ -329,6 +331,7 @@ class NodeWorkers:
             placement=placement,
             world_size=spec.world_size,
         )
+        process.on_group_delay = partial(self._report_early, worker)
         self._workers = dict(sorted({**self._workers, number: worker}.items()))  # starts end in any order
         return worker
 
@@ -392,6 +395,7 @@ class NodeWorkers:
                 python_pid=known.python_pid if process.alive else None,
                 died_in=None if process.alive else known.died_in or self._announcements.generation or 0,
             )
+            process.on_group_delay = partial(self._report_early, self._workers[number])
 
     def describe(self) -> list[dict[str, Any]]:
         """Return the workers as JSON values for the state file."""
@@ -588,9 +592,15 @@ class NodeWorkers:
     def dying(self, number: int, pid: int, fatal_signal: int) -> None:
         """Report an exit early, once a fatal signal has stopped the worker's process from executing."""
         worker = self._workers.get(number)
-        if worker is not None and worker.alive and worker.dying is None and worker.process.pid == pid:
+        if worker is not None and worker.alive and worker.process.pid == pid:
             worker.process.kill()  # kill the whole group, since DataLoader workers hold its sockets open
-            worker.dying = replace(self._exit_event(worker, -fatal_signal), gone=False)
+            self._report_early(worker, -fatal_signal)
+
+    def _report_early(self, worker: WorkerProcess, status: int | None) -> None:
+        """Let a recovery begin while the worker still holds its slot."""
+        status = worker.segment.exit_status if status is None else status
+        if worker.dying is None and status != 0:
+            worker.dying = replace(self._exit_event(worker, status), gone=False)
             self._on_exit(worker, worker.dying)
 
     def _exit_event(self, worker: WorkerProcess, status: int | None) -> WorkerExited:

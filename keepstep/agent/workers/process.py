@@ -22,7 +22,10 @@ from keepstep.wire.subprocesses import popen
 # A process that survives SIGKILL for this long is stuck in the kernel.
 KILL_DEADLINE_S = 10.0
 STOPPED_CHECK_S = 0.1
+# The rest of a group gets less, so that `Process.end` does not take a stuck child for a stuck leader.
+GROUP_DEADLINE_S = 8.0
 EXIT_POLL_S = 0.05
+GROUP_POLL_S = 0.01
 LOADER_WORKER_NAME = b"pt_data_worker\n"
 
 
@@ -33,6 +36,12 @@ def group_members(leader: int) -> list[int]:
         for pid in procfs.pids_in({leader}, os.getpgid)
         if pid != leader and (found := procfs.stat(pid)) and found.state not in "ZX"
     ]
+
+
+def _has_threads(pid: int, group: int) -> bool:
+    """Return whether a member of the group can still hold files. Its main thread may have ended before the others."""
+    found = procfs.stat(pid)
+    return found is not None and found.group == group and (found.state not in "ZX" or found.threads > 1)
 
 
 def signal_children(leader: int, number: int, *, wrapper: bool) -> None:
@@ -52,6 +61,13 @@ class Process:
 
     `status` is the exit code or the negated signal number, and None while running or if unknown. `started` is
     the start time in ticks since boot, which together with the PID identifies the process uniquely.
+
+    Forked children keep their parent's GPU memory allocated. So a process whose group is killed with it is `alive`
+    until that group has gone too, for at most GROUP_DEADLINE_S.
+
+    Attributes:
+        on_group_delay: Called with the leader's status, if the group outlasts it by more than a moment.
+        leftovers: The members that have outlasted the deadline.
     """
 
     def __init__(
@@ -67,6 +83,8 @@ class Process:
         self.started = started
         self.status: int | None = None
         self.signalled = False  # a stop signal has been forwarded
+        self.on_group_delay: Callable[[int | None], None] | None = None
+        self.leftovers: list[int] = []
         self._group_deadline_s = 0.0
         self._child = child
         self._forked_by = forked_by
@@ -270,7 +288,7 @@ class Process:
             self._timer = asyncio.get_running_loop().call_later(EXIT_POLL_S, self._poll)
 
     def _has_exited(self) -> bool:
-        """Return whether all threads have ended, which is when the process has given up its GPU."""
+        """Return whether all of the leader's threads have ended."""
         if self._child is not None:
             return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
         if (found := procfs.stat(self.pid)) is None:  # also when this agent is out of descriptors
@@ -282,28 +300,50 @@ class Process:
         return found is not None and found.state in "Tt"
 
     def _handle_exit(self) -> None:
+        loop = asyncio.get_running_loop()
+        if self._pidfd >= 0:
+            loop.remove_reader(self._pidfd)
         if clock.running_s() < self._group_deadline_s and group_members(self.pid):
-            loop = asyncio.get_running_loop()
-            if self._pidfd >= 0:
-                loop.remove_reader(self._pidfd)
             self._timer = loop.call_later(STOPPED_CHECK_S, self._handle_exit)
             return
-        # Kill the group first. DataLoader workers hold the dead process's sockets open, hiding its exit from
-        # peers.
+        members = []
         if self._kill_group_on_exit:
+            # DataLoader workers also hold the dead process's sockets open, hiding its exit from peers.
             self.kill()
+            members = procfs.pids_in({self.pid}, os.getpgid)
+        self._wait_for_group(members, clock.running_s())
+
+    def _wait_for_group(self, members: list[int], killed_s: float) -> None:
+        """Poll the killed members. The leader stays a zombie meanwhile, so that its PID is not reused."""
+        members = [pid for pid in members if _has_threads(pid, self.pid)]
+        waited_s = clock.running_s() - killed_s
+        if not members or waited_s >= GROUP_DEADLINE_S:
+            self.leftovers = members
+            self._reap()
+            return
+        self._timer = asyncio.get_running_loop().call_later(
+            GROUP_POLL_S, self._wait_for_group, members, killed_s
+        )
+        if waited_s >= EXIT_POLL_S and self.on_group_delay is not None:
+            report, self.on_group_delay = self.on_group_delay, None
+            report(self._zombie_status())
+
+    def _zombie_status(self) -> int | None:
+        found = procfs.stat(self.pid)
+        if found is None or found.state != "Z" or found.started != self.started:
+            return None
+        return os.waitstatus_to_exitcode(found.exit_code)
+
+    def _reap(self) -> None:
         if self._child is not None:
             result = os.waitid(os.P_PID, self.pid, os.WEXITED)
-            if result is None:  # not possible without WNOHANG; the loop will call again
-                return
+            assert result is not None  # only with WNOHANG
             self.status = result.si_status if result.si_code == os.CLD_EXITED else -result.si_status
             # Already reaped, so subprocess must not wait for this PID again.
             self._child.returncode = self.status
         elif self._forked_by is not None:
             # The fork server keeps the process as a zombie until its status has been read.
-            found = procfs.stat(self.pid)
-            if found is not None and found.state == "Z" and found.started == self.started:
-                self.status = os.waitstatus_to_exitcode(found.exit_code)
+            self.status = self._zombie_status()
             self._forked_by.release(self.pid)
         self.release()
         self._ended.set()

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import fcntl
 import os
 import signal
 import subprocess
 import sys
+from pathlib import Path
 from typing import NoReturn
 
 import pytest
 
 from keepstep.agent.workers import pidfd, procfs
 from keepstep.agent.workers.process import EXIT_POLL_S, Process
+from tests.support.lanes import ROOT
 from tests.support.waiting import wait_until_async
 
 WAIT_S = 30.0
@@ -49,6 +52,49 @@ def test_child_reports_its_exit_code_or_signal_once() -> None:
         await asyncio.sleep(2 * EXIT_POLL_S)
         assert (failing.status, sleeping.status, len(exits)) == (7, -signal.SIGTERM, 2)
 
+    asyncio.run(scenario())
+
+
+async def start_with_slow_child(device: Path, delay_s: float) -> Process:
+    """Start a process that exits with 7, and whose child keeps a lock on `device` for `delay_s` after its kill."""
+    code = (
+        f"import fcntl, os; from tests.support.slow_exit import fork_slow_child; file = open('{device}', 'w'); "
+        f"fcntl.flock(file, fcntl.LOCK_EX); fork_slow_child({delay_s}); os._exit(7)"
+    )
+    return await start(f'cd {ROOT}; exec {sys.executable} -S -c "{code}"', [])
+
+
+def is_locked(device: Path) -> bool:
+    with device.open() as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+@pytest.mark.slow
+def test_process_is_alive_until_its_group_has_closed_its_files(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        early: list[tuple[int | None, bool]] = []
+        process = await start_with_slow_child(tmp_path / "device", 1.5)
+        process.on_group_delay = lambda status: early.append((status, process.alive))
+        assert await process.wait(WAIT_S) and not is_locked(tmp_path / "device")
+        assert (process.status, process.leftovers, early) == (7, [], [(7, True)])
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.slow
+def test_group_that_outlasts_the_deadline_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        process = await start_with_slow_child(tmp_path / "device", 1.5)
+        assert await process.wait(WAIT_S) and process.status == 7
+        [child] = process.leftovers
+        assert procfs.stat(child).group == process.pid and is_locked(tmp_path / "device")
+        await wait_until_async(lambda: not is_locked(tmp_path / "device"), WAIT_S)
+
+    monkeypatch.setattr("keepstep.agent.workers.process.GROUP_DEADLINE_S", 0.1)
     asyncio.run(scenario())
 
 
