@@ -26,11 +26,18 @@ _PEER_ERROR = re.compile(
     rf"|{RANKS_MISSING}",
     re.IGNORECASE,
 )
+# cudaErrorContained (226)
+_CONTAINED_ERROR = re.compile(r"invalid access of peer GPU memory", re.IGNORECASE)
 
 
 def is_peer_error(text: str) -> bool:
     """Return whether an error says that another rank has vanished or never arrived, which does not tell why."""
     return _PEER_ERROR.search(text) is not None
+
+
+def is_contained_error(text: str) -> bool:
+    """Return whether a CUDA error is the one that a peer's failure causes over NVLink. A faulty GPU gives it too."""
+    return _CONTAINED_ERROR.search(text) is not None
 
 
 def exit_code_of(status: int | None) -> int:

@@ -13,6 +13,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 
 from keepstep import clock
 from keepstep.core.events import HealthSeen, SignalSeen
@@ -144,6 +145,7 @@ class _Runner:
         self.began_s: float | None = None
         self._report_status, self._put = state, put
         self._failing = ""
+        self._polled_s = time.monotonic()  # when the last poll that succeeded began
         self.thread = threading.Thread(target=self._run, name=f"health-{source.name}", daemon=True)
 
     def _run(self) -> None:
@@ -168,14 +170,22 @@ class _Runner:
 
     def _poll(self) -> None:
         self.began_s = clock.running_s()
+        now_s = time.monotonic()
         try:
-            self._put(list(self.source.poll(time.monotonic())))
+            signals = list(self.source.poll(now_s))
         except Exception as error:  # keep polling; each distinct error is reported once
             log.debug("health source %s", self.source.name, exc_info=True)
             if (description := _describe(error)) != self._failing:
                 self._failing = description
                 self._report_status(self.source.name, "warn", f"failed: {description}")
         else:
+            # An error may have occurred at any time since the last poll, and a busy driver can block this one.
+            unseen_s = time.monotonic() - self._polled_s
+            self._polled_s = now_s
+            self._put(
+                signal if signal.code is None else replace(signal, age_s=signal.age_s + unseen_s)
+                for signal in signals
+            )
             if self._failing:
                 self._failing = ""
                 self._report_status(self.source.name, "info", "running again")

@@ -57,11 +57,12 @@ class Attribution:
     def _decisions_behind(self, record: FailureRecord) -> list[_Decision]:
         """Return the decisions that rebuilt or migrated its ranks.
 
-        The death of another rank during a migration is not attributed to them.
+        The death of another rank during a migration is not attributed to them, nor a failure that has caused them.
         """
         lost = {victim.get("rank") for victim in record.victims}
         moves = [move for move in record.moves if not lost or move.get("rank") in lost]
-        numbers = [subject["decision"] for subject in (*record.victims, *moves)]
+        victims = [victim for victim in record.victims if not victim.get("may_follow_peer")] or record.victims
+        numbers = [subject["decision"] for subject in (*victims, *moves)]
         return [self._decisions[number] for number in numbers if number in self._decisions]
 
     def _was_planned(self, victim: Mapping[str, Any]) -> bool:

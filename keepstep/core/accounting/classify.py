@@ -19,7 +19,7 @@ from keepstep.core.accounting.health_warnings import Meaning, meaning_of
 from keepstep.core.causes import EndCause, KilledBy
 from keepstep.core.detection.rule import Symptom
 from keepstep.core.policy.rules import SCHEDULERS
-from keepstep.core.policy.xids import APPLICATION
+from keepstep.core.policy.xids import AFTER_PEER_FAILURE, APPLICATION
 from keepstep.core.process_status import KEEPSTEP_EXITS, is_peer_error
 from keepstep.core.state.incident import (
     CHECKPOINT,
@@ -335,11 +335,21 @@ def _warned_of_fault(record: FailureRecord) -> bool:
 
 def _kernel_fault(record: FailureRecord) -> str | None:
     """Return the first kernel log line that shows a hardware fault, or None."""
+    ignored = (*APPLICATION, *AFTER_PEER_FAILURE) if _began_without_gpu(record) else APPLICATION
     for line in record.kernel:
         xid = _XID.search(line)
-        if (xid and int(xid[1]) not in APPLICATION) or _HARDWARE_ERROR.search(line):
+        if (xid and int(xid[1]) not in ignored) or _HARDWARE_ERROR.search(line):
             return line
     return None
+
+
+def _began_without_gpu(record: FailureRecord) -> bool:
+    """Return whether the first victim was killed from outside, or failed otherwise than the peers that followed it."""
+    if not record.victims or record.victims[0].get("may_follow_peer"):
+        return False
+    first, *others = record.victims
+    has_broken_peers = any(victim.get("may_follow_peer") for victim in others)
+    return first.get("cause") != "hardware" and (has_broken_peers or first.get("status") == -signal.SIGKILL)
 
 
 def _torn_down(record: FailureRecord) -> bool:
@@ -458,6 +468,8 @@ def _cause_of_exception(reason: str) -> Finding:
 
 def _failed_by_itself(victim: Mapping[str, Any]) -> bool:
     """Return whether a victim's own code failed. SIGKILL comes from outside, and Keepstep also ends workers."""
+    if victim.get("may_follow_peer"):
+        return False
     if victim.get("cause") == "hardware":
         return not victim.get("killed_by") and not is_peer_error(str(victim.get("reason")))
     return victim.get("cause") == "death" and victim.get("status") not in (-signal.SIGKILL, *KEEPSTEP_EXITS)

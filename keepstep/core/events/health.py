@@ -30,7 +30,7 @@ class SignalSeen(Event):
         device: The source's name for the device, such as "gpu3" or "mlx5_0/1".
         value: The reading, if any, in the base unit of its kind. `limit` uses the same unit.
         code: An error code, such as an Xid.
-        age_s: How long ago the signal was observed.
+        age_s: How long ago the signal was observed. For an error code, how long ago it may have occurred.
         whose: Empty for the job's own devices, otherwise OTHERS or UNKNOWN.
         counter: The value only increases, so an unchanged reading does not cancel an earlier increase.
     """

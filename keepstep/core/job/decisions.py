@@ -15,6 +15,7 @@ from keepstep.core.job.checkpointing.last_save import give_up, save_first
 from keepstep.core.job.checkpointing.memory_save import can_save_from_memory
 from keepstep.core.job.ending.shutdown import advance_finish, advance_shutdown, all_exited_cleanly
 from keepstep.core.job.failures.node_failure import may_explain_report
+from keepstep.core.job.failures.peer_faults import count_repeated_failures
 from keepstep.core.job.failures.policy_fallback import reuse_quarantined_slots
 from keepstep.core.job.launch.fallback import has_progress, train_unprotected
 from keepstep.core.job.launch.sizes import smaller_size
@@ -212,6 +213,7 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
         _handle_early_exits(state, left, gone, now_s)
         return
     state.recovery.dismiss_report()  # the death explains it
+    count_repeated_failures(state, now_s)
     if state.node_health.absent and not _has_survivor(state):
         return  # after a power cut the other nodes return without their ranks too, and nothing can be replaced
     if not state.progress.setup_over:

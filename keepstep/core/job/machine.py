@@ -99,6 +99,7 @@ from keepstep.core.job.failures.node_failure import (
     probe_answered,
 )
 from keepstep.core.job.failures.partition import partition_probe_answered, reachability_changed
+from keepstep.core.job.failures.peer_faults import count_unexplained_failures
 from keepstep.core.job.failures.policy_actions import advance_policy, signal_seen
 from keepstep.core.job.failures.worker_loss import process_lost
 from keepstep.core.job.launch.fallback import protection_unavailable
@@ -203,6 +204,7 @@ class JobMachine:
         elif state.phase is not JobPhase.OVER:
             self._take(event, now_s)
             judge_suspects(state, now_s)
+            count_unexplained_failures(state, now_s)
             advance_gpu_layout(state)
             advance_policy(state, now_s)
             advance_preemptions(state, now_s)

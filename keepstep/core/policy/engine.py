@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from keepstep.core.events import OTHERS, UNKNOWN, SignalSeen
 from keepstep.core.network import signals as network
@@ -91,6 +91,13 @@ class Decision:
         }
 
 
+class DeferredSignal(NamedTuple):
+    """A signal that arrived during setup, and the time of its arrival."""
+
+    signal: SignalSeen
+    seen_s: float
+
+
 @dataclass(slots=True)
 class _Streak:
     """Consecutive windows in which a rule matched at one location."""
@@ -116,8 +123,7 @@ class PolicyEngine:
     recurred: set[tuple[str, int]] = field(default_factory=set)
     verdicts: dict[Place, dict[str, Any]] = field(default_factory=dict)  # newest decision for each place
     last_decision: int = 0  # the number of the newest decision in the ledger
-    # Signals deferred during setup.
-    deferred: dict[tuple[object, ...], SignalSeen] = field(default_factory=dict)
+    deferred: dict[tuple[object, ...], DeferredSignal] = field(default_factory=dict)
     restored: list[Mapping[str, Any]] = field(default_factory=list)  # an earlier controller's decisions
     exonerated: list[Place] = field(default_factory=list)  # places whose rank was just as slow elsewhere
     shared: SharedSignals = field(default_factory=SharedSignals)
@@ -130,13 +136,13 @@ class PolicyEngine:
 
     def move_deferred(self, new_slot: Callable[[str, int], int | None]) -> None:
         """Let deferred signals follow their GPUs to other slots, and drop those for which `new_slot` has none."""
-        for key, signal in list(self.deferred.items()):
+        for key, (signal, seen_s) in list(self.deferred.items()):
             if signal.slot is None:
                 continue
             if (slot := new_slot(signal.node, signal.slot)) is None:
                 del self.deferred[key]
             else:
-                self.deferred[key] = replace(signal, slot=slot)
+                self.deferred[key] = DeferredSignal(replace(signal, slot=slot), seen_s)
 
     def judge(self, signal: SignalSeen, where: AffectedRanks, now_s: float) -> Decision | None:
         """Return the decision that a signal triggers, if any. Pass it to `settle` even if it is not executed."""

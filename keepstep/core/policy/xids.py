@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import re
 
+from keepstep.core.events import SignalSeen
+
 OFF_THE_BUS = 79
 CONTAINED = 94  # an uncorrectable memory error that affects only one process
 NVLINK = 74
@@ -33,6 +35,9 @@ MEMORY_WARNING = (63, 92)
 NO_ACTION = (14, 37, 38, 44, 66, 67, 93, 108, 121, 137, 141, 152, 153, 157, 160, 161)
 TEST_MESSAGE = (106, 107)
 _USABLE = frozenset((*APPLICATION, *RESTART_PROCESS, *MEMORY_WARNING, *NO_ACTION, *TEST_MESSAGE))
+
+# The peers of a rank that fails during an NVLink transfer log these, although their GPUs are healthy.
+AFTER_PEER_FAILURE = (CONTAINED, 108, 137, 145)
 
 SXID_FABRIC = (10003, 12020, 22003, 22011, *range(23001, 23018))  # fatal to every link of the machine
 # fmt: off
@@ -63,6 +68,18 @@ def severity_of_xid(code: int, message: str = "") -> str:
         fatal = FATAL in text or (code == NVLINK5_FIRMWARE and NONFATAL not in text)
         return "critical" if fatal else "warn"
     return "warn" if code in _USABLE else "critical"
+
+
+def is_about_process(signal: SignalSeen) -> bool:
+    """Return whether a signal is an error of one process, which leaves its GPU usable."""
+    return signal.kind == "xid" and signal.code in (CONTAINED, *APPLICATION, *RESTART_PROCESS)
+
+
+def may_follow_peer(signal: SignalSeen) -> bool:
+    """Return whether another rank's failure can cause a signal. A fatal link error needs a reset whatever its cause."""
+    is_fatal = signal.severity == "critical" and signal.code != CONTAINED
+    is_known = signal.kind == "sxid" or (signal.kind == "xid" and signal.code in AFTER_PEER_FAILURE)
+    return is_known and not is_fatal
 
 
 def describes_new_state(message: str, phrase: str) -> bool:

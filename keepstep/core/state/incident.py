@@ -172,6 +172,7 @@ class Victim:
             unknown.
         killed_by: A value of `KilledBy`, if one applies.
         decision: The number of the policy's decision that has killed it.
+        may_follow_peer: Another rank's failure can cause its error.
     """
 
     worker: int
@@ -184,6 +185,7 @@ class Victim:
     lost_s: float | None = None
     killed_by: str | None = None
     decision: int | None = None
+    may_follow_peer: bool = False
 
 
 @dataclass(slots=True, kw_only=True)
@@ -237,12 +239,17 @@ class Incident:
     members: MemberTimes = field(default_factory=MemberTimes)
 
     def add_victim(self, victim: Victim, *, ran_rank: bool) -> None:
-        """Add a victim. If it was running a rank, its failure supersedes a migration or failure report as the
-        cause.
+        """Add a victim.
+
+        If it was running a rank, its failure supersedes as the cause a migration, a failure report, and the errors
+        that it may have caused in its peers.
         """
         if any(known.worker == victim.worker for known in self.victims):
             return
-        if ran_rank and self.cause in (*WITHOUT_LOSS, REHEARSAL):
+        first = self.victims[0] if self.victims else None
+        is_cause_open = first is not None and first.may_follow_peer and first.cause == self.cause
+        explains_peers = is_cause_open and not victim.may_follow_peer
+        if ran_rank and (self.cause in (*WITHOUT_LOSS, REHEARSAL) or explains_peers):
             self.cause, self.reason = victim.cause, victim.reason
             self.victims.insert(0, victim)
         else:
@@ -416,6 +423,7 @@ class Incident:
                     "lost_s": victim.lost_s,
                     "killed_by": victim.killed_by,
                     "decision": victim.decision,
+                    "may_follow_peer": victim.may_follow_peer,
                 }
                 for victim in self.victims
             ],

@@ -696,6 +696,7 @@ class JobState:
             if self.transparent:
                 incident.judge_comparisons()
             self.persist("incident_closed", incident.body())
+            self.recovery.incident_closed(incident)
             if REHEARSAL in incident.evidence:
                 is_stopping = self.lifecycle.stopping is not None
                 self.set_rehearsal_stage(*judge_rehearsal(incident, is_stopping=is_stopping))

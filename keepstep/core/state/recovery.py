@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
+from keepstep.core.state.incident import Incident
+from keepstep.core.state.membership import Place
+
 # An hour keeps restart overhead small, and the step count shows that the time was spent training.
 HEALTHY_S = 3600.0
 HEALTHY_STEPS = 100
@@ -70,6 +73,8 @@ class RecoveryState:
         in_place_until_s: How long such a successor waits for a killed worker to leave the slot.
         unrestorable: Why no worker can restore a vacant rank.
         snapshot_failed: Whether the cause lies in the rank's snapshot, and not in its warm-up.
+        last_exit_s: When a worker last left each slot.
+        last_incident: The incident that has closed last.
     """
 
     failure_report: FailureReport | None = None
@@ -81,6 +86,19 @@ class RecoveryState:
     in_place_until_s: float = 0.0
     unrestorable: str | None = None
     snapshot_failed: bool = False
+    last_exit_s: dict[Place, float] = field(default_factory=dict)
+    last_incident: Incident | None = None
+    _is_last_incident_new: bool = False
+
+    def incident_closed(self, incident: Incident) -> None:
+        self.last_incident = incident
+        self._is_last_incident_new = True
+
+    def take_closed_incident(self) -> Incident | None:
+        """Return the incident that has closed since the last call, or None."""
+        is_new = self._is_last_incident_new
+        self._is_last_incident_new = False
+        return self.last_incident if is_new else None
 
     def add_report(self, report: FailureReport) -> None:
         """Keep the report if it is the first of its generation."""

@@ -46,6 +46,7 @@ _GPU_LIMITS = ("DCGM_FI_DEV_SLOWDOWN_TEMP", "DCGM_FI_DEV_GPU_MAX_OP_TEMP")
 _MEMORY_LIMITS = ("DCGM_FI_DEV_MEM_MAX_OP_TEMP",)
 _LINKS = _counter("nvlink_errors")
 
+COLLECT_S = 30.0  # the exporter's default interval, by which its values may lag
 XID = "DCGM_FI_DEV_XID_ERRORS"
 LIMITS = frozenset({*_GPU_LIMITS, *_MEMORY_LIMITS})
 # These can outlive the GPU that they describe, so they do not show that it still responds.

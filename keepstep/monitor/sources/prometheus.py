@@ -134,7 +134,9 @@ class PrometheusSource:
             before = self._codes.get(device, current)  # an Xid from before monitoring started is not new
             self._codes[device] = current
             for code in sorted(current - before - {0}):
-                yield self._signal("xid", device, card, severity_of_xid(code), code=code)
+                yield self._signal(
+                    "xid", device, card, severity_of_xid(code), code=code, age_s=dcgm.COLLECT_S
+                )
         for sample in samples:
             if sample.card is not None:  # until a GPU's first Xid, the gauge is blank or not exported
                 self._codes.setdefault(sample.device, set())

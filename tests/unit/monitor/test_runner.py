@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 from keepstep.core.events import HealthSeen, SignalSeen
 from keepstep.monitor.runner import MAX_SIGNALS, MAX_SIGNALS_PER_POLL, SourceRunner
@@ -132,3 +134,17 @@ def test_unreadable_reports_and_absent_metrics_are_logged() -> None:
     watch = SourceRunner("n", [source], log_line=lambda text, level: lines.append(text))
     run_until(watch, lambda signals: notices[-1] in signals)
     assert lines == ["health source a: x.json: empty", "health source a: absent: m"]
+
+
+def test_error_may_be_as_old_as_the_last_poll_that_succeeded() -> None:
+    def blocked_and_failing() -> list[SignalSeen]:
+        time.sleep(0.1)
+        raise OSError("the driver is busy")
+
+    def found() -> list[SignalSeen]:
+        return [replace(signal("nvml", "xid"), code=94, age_s=30.0), signal("nvml", "temperature")]
+
+    source = ScriptedSource("nvml", list, blocked_and_failing, found, list)
+    signals, _ = run_until(SourceRunner("n", [source]), lambda seen: "temperature" in {s.kind for s in seen})
+    ages_s = {seen.kind: seen.age_s for seen in signals}
+    assert ages_s["xid"] >= 30.1 and ages_s["temperature"] == 0

@@ -20,7 +20,7 @@ from keepstep.core.job.restarts_in_place import is_warming_up
 from keepstep.core.job.scheduling.node_groups import count_slot_failure
 from keepstep.core.job.scheduling.spare_checks import hot_spare_warmup_failed
 from keepstep.core.job.startup import restart_all_ranks, try_another_size
-from keepstep.core.process_status import describe_status, exit_code_of, is_peer_error
+from keepstep.core.process_status import describe_status, exit_code_of, is_contained_error, is_peer_error
 from keepstep.core.state.incident import MAX_TRACEBACK_CHARS, SCRIPT_ERROR, TRACEBACK
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import FINISHED, PendingExit
@@ -278,12 +278,16 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
 
 def _hardware_failed(state: JobState, worker: Worker, event: ScriptFailed, now_s: float) -> None:
     """Replace the rank. The log gets one line, and the incident keeps the traceback of its first such error."""
-    text = f"failed with a hardware error ({error_line(event.summary)})"
+    is_contained = is_contained_error(event.summary)
+    fate = "lost its CUDA context" if is_contained else "failed with a hardware error"
+    text = f"{fate} ({error_line(event.summary)})"
     lacks_peer = is_peer_error(event.summary)
     if lacks_peer and (not state.progress.setup_over or why_unrecoverable(state, [worker.number])):
         blame_missing_nodes(state, now_s)
-    count_slot_failure(state, worker, now_s, conclusive=not lacks_peer, proven=not lacks_peer)
-    member_lost(state, worker, "hardware", text, now_s, None, event.summary)
+    may_follow_peer = lacks_peer or is_contained
+    if not may_follow_peer:
+        count_slot_failure(state, worker, now_s, conclusive=True)
+    member_lost(state, worker, "hardware", text, now_s, None, event.summary, may_follow_peer=may_follow_peer)
     state.kill(event.worker, event.summary)
     if state.lifecycle.over is not None or state.recovery.unrestorable:
         # The error has recurred too often, so the user has to look for it in the script.

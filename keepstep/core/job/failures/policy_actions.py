@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.core.events import DrainRequested, MigrationRequested, SignalSeen
+from keepstep.core.job.failures.peer_faults import failure_behind, may_concern_earlier_worker
 from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.protection.copies import survives_without_workers
 from keepstep.core.job.protection.placement import vacancies
@@ -25,7 +26,8 @@ from keepstep.core.job.scheduling.migration import (
 from keepstep.core.job.scheduling.probation import begin_probation, clear_probation
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.network import signals as network
-from keepstep.core.policy.engine import AffectedRanks, Decision, Place, insert_bounded
+from keepstep.core.policy import xids
+from keepstep.core.policy.engine import AffectedRanks, Decision, DeferredSignal, Place, insert_bounded
 from keepstep.core.policy.rules import SCHEDULERS, PolicyAction, Rule
 from keepstep.core.policy.shared_signals import Symptom, symptom_of
 from keepstep.core.state.job_state import JobState
@@ -45,9 +47,9 @@ def signal_seen(state: JobState, event: SignalSeen, now_s: float) -> None:
     _prolong_probations(state, event, now_s)
     if state.lifecycle.restarting or not state.progress.setup_over:
         key = (event.source, event.kind, event.code, event.node, event.slot, event.device)
-        insert_bounded(state.policy.deferred, key, event)
+        insert_bounded(state.policy.deferred, key, DeferredSignal(event, now_s))
         return
-    _evaluate(state, event, now_s)
+    _evaluate(state, event, now_s, now_s)
 
 
 def advance_policy(state: JobState, now_s: float) -> None:
@@ -62,9 +64,9 @@ def advance_policy(state: JobState, now_s: float) -> None:
     ):
         return
     waiting, state.policy.deferred = state.policy.deferred, {}
-    for event in waiting.values():
+    for event, seen_s in waiting.values():
         if event.node in state.members.slots:
-            _evaluate(state, event, now_s)
+            _evaluate(state, event, seen_s, now_s)
 
 
 def restore_decision(state: JobState, body: Mapping[str, Any], clock_shift_s: float) -> None:
@@ -86,7 +88,7 @@ def restore_decision(state: JobState, body: Mapping[str, Any], clock_shift_s: fl
         lift_quarantine(state, [(str(node), int(slot)) for node, slot in body["innocent"]])
 
 
-def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
+def _evaluate(state: JobState, event: SignalSeen, seen_s: float, now_s: float) -> None:
     engine = state.policy
     if event.source in SCHEDULERS:
         _follow_scheduler(state, event, now_s)
@@ -95,6 +97,8 @@ def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
         _undo_drains(state, engine.widespread, now_s)
     if decision is None or _awaits_other_nodes(state, decision, now_s):
         return
+    if not decision.rule.only_reports and (why := _why_misplaced(state, decision, seen_s)):
+        decision = replace(decision, action=decision.rule.action, refused=why)
     may_pass = decision.rule.probation_s > 0
     if may_pass and decision.action is PolicyAction.DRAIN and event.node in state.moves.draining:
         return
@@ -151,6 +155,16 @@ def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
         for place in _suspect_slots(state, decision.rule, event):
             begin_probation(state, place, Restriction.AVOIDED, decision.rule.probation_s, now_s)
     _execute(state, decision, engine.last_decision, now_s)
+
+
+def _why_misplaced(state: JobState, decision: Decision, seen_s: float) -> str | None:
+    """Return why the signal is no evidence against its place, or against the worker that runs there now."""
+    if (victim := failure_behind(state, decision.signal, seen_s)) is not None:
+        return f"the signal follows the failure of rank {victim.rank}"
+    # A rule with a quarantine takes the signal for a fault of the GPU, which outlasts its process.
+    if decision.rule.quarantine == "none" and may_concern_earlier_worker(state, decision.signal, seen_s):
+        return "the signal may concern the slot's previous worker"
+    return None
 
 
 def _suspect_slots(state: JobState, rule: Rule, signal: SignalSeen) -> list[tuple[str, int]]:
@@ -348,7 +362,15 @@ def _execute(state: JobState, decision: Decision, number: int, now_s: float) -> 
         assert state.newest is not None
         worker = state.members.workers[state.newest.ranks[rank]]
         member_lost(
-            state, worker, "hardware", f"was declared lost: {reason}", now_s, None, reason, decision=number
+            state,
+            worker,
+            "hardware",
+            f"was declared lost: {reason}",
+            now_s,
+            None,
+            reason,
+            decision=number,
+            may_follow_peer=xids.may_follow_peer(decision.signal),
         )
         if state.phase is not JobPhase.OVER:
             state.kill(worker.number, reason)

@@ -65,6 +65,8 @@ def process_lost(
     """Handle a worker's exit according to its role. Its slot stays occupied until `gone` is True."""
     before, refusal = worker.stage, state.recovery.announced_exits.pop(worker.number, None)
     worker.stage, worker.status = WorkerStage.EXITED if gone else WorkerStage.ENDING, status
+    if gone:
+        state.recovery.last_exit_s[worker.node, worker.slot] = now_s
     if state.lifecycle.finishing or state.lifecycle.pending_exit:
         return
     if before in (WorkerStage.ENDING, WorkerStage.RUNNING) and not state.is_member(worker.number):
@@ -103,7 +105,8 @@ def process_lost(
             count_slot_failure(state, worker, now_s, conclusive=True)
             member_lost(state, worker, "hardware", "failed the check of its device", now_s, first_evidence_s)
         elif status != 0:
-            member_lost(state, worker, cause, text, now_s, first_evidence_s)
+            lost_peer = status == EXIT_PEER_LOST
+            member_lost(state, worker, cause, text, now_s, first_evidence_s, may_follow_peer=lost_peer)
         elif not worker.finished and not state.transparent:
             state.log(f"{state.name(worker.number)} exited early with status 0", "warning")
     else:
@@ -206,6 +209,7 @@ def member_lost(
     kind: str | None = None,
     *,
     decision: int | None = None,
+    may_follow_peer: bool = False,
 ) -> None:
     """Open or extend the incident for a rank that lost its worker. `recovery.rules` picks the replacement.
 
@@ -222,7 +226,7 @@ def member_lost(
     if first_evidence_s is None and state.recovery.failure_report is not None:
         first_evidence_s = state.recovery.failure_report.failed_s
     lost_s = now_s if first_evidence_s is None else min(first_evidence_s, now_s)
-    victim = victim_of(state, worker, cause, reason, lost_s)
+    victim = replace(victim_of(state, worker, cause, reason, lost_s), may_follow_peer=may_follow_peer)
     if decision is not None:
         victim = replace(victim, killed_by=KilledBy.POLICY, decision=decision)
     state.log(reason, "error")

@@ -1,7 +1,8 @@
 """The restart budget: it stops a crash loop, and is renewed by a period of healthy training.
 
 An explicit limit counts every worker started for lack of a spare. The default budget counts recoveries, so that
-the eight workers of a lost node count once, and is renewed sooner.
+the eight workers of a lost node count once, and is renewed sooner. Either counts a failure once with the peers that it
+has broken.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ def may_start_workers(state: JobState, count: int) -> bool:
     """Return whether the budget allows starting `count` workers for one recovery."""
     if count <= 0 or state.outage is not None or state.gpus.has_unused_slots:
         return True
-    if state.config.default_restart_budget:
+    if _counts_recoveries(state):
         return may_start_worker(state)
     return state.restarts.counted + count <= state.config.max_restarts
 
@@ -79,4 +80,9 @@ def _start_is_free(state: JobState) -> bool:
         return True  # the worker stands in for one that has failed on storage
     if state.gpus.has_unused_slots:
         return True  # it stands in for a spare that the user has asked for
-    return state.config.default_restart_budget and state.restarts.last_recovery == len(state.generations)
+    return state.restarts.last_recovery == len(state.generations) and _counts_recoveries(state)
+
+
+def _counts_recoveries(state: JobState) -> bool:
+    victims = [] if state.incident is None else state.incident.victims
+    return state.config.default_restart_budget or any(victim.may_follow_peer for victim in victims)

@@ -121,6 +121,8 @@ def reserve_workers(
         return {}
     workers, started = state.members.workers, state.node_groups.started
     _count_suspicions(state, now_s)
+    victims = [] if state.incident is None else state.incident.victims
+    maybe_healthy = {victim.worker for victim in victims if victim.may_follow_peer}  # see `peer_faults`
     for worker in (
         *(_worker_of(state, rank) for rank in grouped),
         *map(workers.__getitem__, sorted(started)),
@@ -129,6 +131,7 @@ def reserve_workers(
             not worker.active
             and worker.node in state.members.slots
             and worker.number not in state.recovery.in_place
+            and worker.number not in maybe_healthy
             and not (state.outage and worker.number in state.outage.workers)
         ):
             count_slot_failure(state, worker, now_s, conclusive=worker.number in started)
