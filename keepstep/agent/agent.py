@@ -431,9 +431,7 @@ class Agent:
                 worker = self._workers.get(action.worker)
                 if worker is not None and worker.alive:
                     self._diagnostics.about_to_kill(worker, action.reason)
-                    if action.grace_s > 0:
-                        self._forward(worker, _signal_by_name(action.signal), action.grace_s)
-                    self._tasks.spawn(self._suspects.kill(worker, action))
+                    self._tasks.spawn(self._kill(worker, action))
             case _ if isinstance(action, act.FOR_BACKFILL_JOBS):
                 self._backfill.execute(action)
             case _ if isinstance(action, act.FOR_CHECKPOINT_SERVICE):
@@ -645,7 +643,18 @@ class Agent:
             self._follower.resign(over=False)
             self._controller.leave(reason)
 
-    def _forward(self, worker: WorkerProcess, number: int, grace_s: float) -> None:
+    async def _kill(self, worker: WorkerProcess, action: KillWorker) -> None:
+        if action.grace_s > 0:
+            worker.killed_on_purpose = True  # it may fail meanwhile, when a peer gets its signal first
+            await self._forward(worker, _signal_by_name(action.signal), action.grace_s)
+        await self._suspects.kill(worker, action)
+
+    async def _forward(self, worker: WorkerProcess, number: int, grace_s: float) -> None:
+        # A worker with a handler waits when it exits. A pause could block it on its GPU, where no handler runs.
+        if not procfs.catches(worker.pid, number):
+            await self._workers.await_standstill(worker, f"gets {signal.Signals(number).name}")
+        if not worker.alive:
+            return
         wrapper = self._spec is not None and self._spec.launch == "program"
         if self._checkpoints.enabled:
             self._workers.send_to(
@@ -662,8 +671,9 @@ class Agent:
 
     async def _end_all(self, grace_s: float, number: int) -> None:
         if grace_s > 0:
-            for worker in self._workers.living():
-                self._forward(worker, number, grace_s)
+            await asyncio.gather(
+                *(self._forward(worker, number, grace_s) for worker in self._workers.living())
+            )
         await asyncio.gather(self._workers.end_all(grace_s), self._backfill.end_all(grace_s))
         self._announce_leave()
         await self._controller.flush(FLUSH_TIMEOUT_S)

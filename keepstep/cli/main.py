@@ -35,7 +35,7 @@ COMMAND_GROUPS = {
         "net",
     ),
     "Management Commands": ("migrate", "drain", "undrain", "fill", "policy", "checkpoint"),
-    "Verification Commands": ("demo", "doctor", "prove", "rehearse"),
+    "Verification Commands": ("demo", "doctor", "prove", "rehearse", "kill"),
     "Analysis Commands": ("cost", "simulate", "guarantee"),
 }
 COMMANDS = tuple(name for names in COMMAND_GROUPS.values() for name in names)

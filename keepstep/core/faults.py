@@ -28,6 +28,8 @@ POSITIONS = (
 GPU_ERROR = "gpu-error"
 NAN_FAULT = "nan"
 KINDS = ("kill", "stop", "miss", GPU_ERROR, NAN_FAULT)
+_NAMES = ("rank", "step", "at", "kind", "wait")
+_WAITS = {"yes": True, "no": False}
 _IN_A_PASS = {GPU_ERROR: "a GPU error", NAN_FAULT: "a NaN"}
 
 
@@ -37,13 +39,15 @@ class Fault:
 
     `kind` is "kill" (SIGKILL), "stop" (SIGSTOP), "miss" (the worker does not see the commit barrier
     complete until a failure aborts its process groups), "gpu-error" (the script gets a sticky CUDA error) or "nan"
-    (a module's output or its gradient becomes NaN). Raises ValueError for an invalid field.
+    (a module's output or its gradient becomes NaN). With `wait`, a kill on GPUs waits until the node's collectives
+    have finished or stand still. Raises ValueError for an invalid field.
     """
 
     rank: int
     step: int
     at: str = "random"
     kind: str = "kill"
+    wait: bool = True
 
     def __post_init__(self) -> None:
         if self.rank < 0:
@@ -60,10 +64,12 @@ class Fault:
             raise ValueError(f"kind=miss requires at=gate, not at={self.at}")
         if self.kind in _IN_A_PASS and self.at not in ("forward", "backward"):
             raise ValueError(f"{_IN_A_PASS[self.kind]} requires at=forward or at=backward, not at={self.at}")
+        if not self.wait and self.kind != "kill":
+            raise ValueError(f"wait=no applies only to a kill, not to kind={self.kind}")
 
     def __str__(self) -> str:
         tail = "" if self.kind == "kill" else f",kind={self.kind}"
-        return f"rank={self.rank},step={self.step},at={self.at}{tail}"
+        return f"rank={self.rank},step={self.step},at={self.at}{tail}" + ("" if self.wait else ",wait=no")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,14 +124,14 @@ def parse_check_fault(text: str) -> CheckFault:
 
 
 def parse_fault(text: str, *, kind: str = "kill") -> Fault:
-    """Parse "rank=2,step=7,at=backward[,kind=stop]", with `kind` as the default. Raises ValueError."""
+    """Parse "rank=2,step=7,at=backward[,kind=stop][,wait=no]", with `kind` as the default. Raises ValueError."""
     fields: dict[str, str] = {}
     for part in text.split(","):
         name, equals, value = (piece.strip() for piece in part.partition("="))
         if not equals or not value:
             raise ValueError(f"fault {text!r}: {part.strip()!r} is not NAME=VALUE, as in rank=2,step=7")
-        if name not in ("rank", "step", "at", "kind"):
-            raise ValueError(f"fault {text!r}: unknown name {name!r}; known: rank, step, at, kind")
+        if name not in _NAMES:
+            raise ValueError(f"fault {text!r}: unknown name {name!r}; known: {', '.join(_NAMES)}")
         if name in fields:
             raise ValueError(f"fault {text!r}: {name} is given twice")
         fields[name] = value
@@ -134,9 +140,9 @@ def parse_fault(text: str, *, kind: str = "kill") -> Fault:
 
 def fault_from_mapping(fields: Mapping[str, object], *, kind: str = "kill") -> Fault:
     """Parse one entry of a JSON fault list, such as {"rank": 2, "step": 7}. Raises ValueError."""
-    unknown = sorted(set(fields) - {"rank", "step", "at", "kind"})
+    unknown = sorted(set(fields) - set(_NAMES))
     if unknown:
-        raise ValueError(f"fault {dict(fields)!r}: unknown name {unknown[0]!r}; known: rank, step, at, kind")
+        raise ValueError(f"fault {dict(fields)!r}: unknown name {unknown[0]!r}; known: {', '.join(_NAMES)}")
     return _from_fields(str(dict(fields)), {name: str(value) for name, value in fields.items()}, kind)
 
 
@@ -149,12 +155,16 @@ def _from_fields(text: str, fields: Mapping[str, str], kind: str) -> Fault:
             raise ValueError(f"fault {text!r}: {name} must be a whole number, not {fields[name]!r}")
         numbers[name] = int(fields[name])
     kind = fields.get("kind", kind)
+    wait = fields.get("wait", "yes")
+    if wait not in _WAITS:
+        raise ValueError(f"fault {text!r}: wait must be yes or no, not {wait!r}")
     try:
         return Fault(
             rank=numbers["rank"],
             step=numbers["step"],
             at=fields.get("at", "forward" if kind in _IN_A_PASS else "random"),
             kind=kind,
+            wait=_WAITS[wait],
         )
     except ValueError as error:
         raise ValueError(f"fault {text!r}: {error}") from None

@@ -8,6 +8,7 @@ process does not identify them.
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import signal
@@ -25,10 +26,12 @@ from typing import Any
 import psutil
 
 from keepstep.client.step_reports import ReportReader, StepReport
-from keepstep.errors import KeepstepError
+from keepstep.errors import KeepstepError, WireError
 from keepstep.launcher.tracebacks import last_lines
 from keepstep.ledger.incidents import read_incidents
 from keepstep.ledger.rundir import RunDirectory
+from keepstep.wire.memory.shared_memory import WorkerSegment, segment_path
+from keepstep.wire.memory.standstill import StandstillWait
 
 
 def workers_of(run_dir: Path) -> dict[int, psutil.Process]:
@@ -45,6 +48,34 @@ def workers_of(run_dir: Path) -> dict[int, psutil.Process]:
         except (psutil.Error, OSError, ValueError, KeyError):
             continue  # it has exited, or belongs to another user
     return found
+
+
+def kill_worker(job: str, worker: int, pid: int, *, node: str, warn: Callable[[str], None]) -> bool:
+    """Send SIGKILL to a worker once that can fault no other GPU. Returns False if `pid` is no such process here."""
+    try:
+        process = psutil.Process(pid)
+        theirs = process.environ()
+        if (theirs.get("KEEPSTEP_JOB"), theirs.get("KEEPSTEP_NODE")) != (job, node):
+            return False
+        folder = Path(theirs["KEEPSTEP_PAGE"]).parent  # a prestarted process has another file name there
+        with WorkerSegment.open(str(segment_path(folder, worker))) as segment:
+            generation = segment.nccl_generation
+        if generation is not None:
+            StandstillWait(f"worker {worker} is killed", generation, warn).run(folder)
+        process.kill()
+    except (psutil.Error, OSError, WireError):
+        return False
+    return True
+
+
+def _wait_for_standstill(processes: Sequence[psutil.Process]) -> None:
+    """Wait until the end of the workers among `processes` can fault no GPU."""
+    folders = set()
+    for process in processes:
+        with contextlib.suppress(psutil.Error, OSError, KeyError):  # it has exited, or is not a worker
+            folders.add(Path(process.environ()["KEEPSTEP_PAGE"]).parent)
+    for folder in folders:
+        StandstillWait("the job is killed", None, functools.partial(print, file=sys.stderr)).run(folder)
 
 
 POLL_S = 0.02
@@ -244,6 +275,7 @@ class LaunchedJob:
         try:
             self._process.wait(END_GRACE_S)
         except subprocess.TimeoutExpired:
+            _wait_for_standstill(family)
             self._process.kill()
             for process in family:
                 with contextlib.suppress(psutil.NoSuchProcess):

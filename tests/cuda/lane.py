@@ -50,7 +50,11 @@ class Lane:
     def run(
         self, program: Program, *, ranks: int = 2, extra: Sequence[str] = (), **options: Any
     ) -> FinishedJob:
-        """Run under `keepstep run`. `extra` is passed to the script, and `options` to `jobs.run_job`."""
+        """Run under `keepstep run`. `extra` is passed to the script, and `options` to `jobs.run_job`.
+
+        A kill among the `faults` is as sudden as a crash, unless it has `wait=yes`.
+        """
+        options["faults"] = jobs.without_waits(options.get("faults", ()))
         options.setdefault("timeout_s", TIMEOUT_S)
         return jobs.run_job(
             self._new_folder() / "run", (*command_line(program), *extra), ranks=ranks, **options

@@ -7,6 +7,7 @@ import hashlib
 import itertools
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -105,6 +106,11 @@ def command(
         *("--log-dir", str(run_dir), *options),
         *(arguments if arguments and arguments[0].endswith(".py") else (str(SCRIPT), *arguments)),
     ]
+
+
+def without_waits(faults: Sequence[str]) -> list[str]:
+    """Make kills happen at once on GPUs too, unless they say otherwise."""
+    return [fault if re.search("kind=|wait=|check=", fault) else f"{fault},wait=no" for fault in faults]
 
 
 def run_job(

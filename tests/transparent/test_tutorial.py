@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 from pathlib import Path
 
@@ -20,8 +19,8 @@ def test_killed_and_resumed_job_ends_with_the_weights_of_torchrun(tmp_path: Path
 
     with shell.start(start) as job:
         job.wait_for_lines(started)
-        [pid] = re.findall(r"node0:1 │ +(\d+)", shell.run(show_status, status))
-        shell.run(kill.replace("PID", pid))
+        shell.run(show_status, status)
+        shell.run(kill)
         job.wait_for_lines(recovered)
         shell.run(show_incident, incident)
         job.press_ctrl_c()

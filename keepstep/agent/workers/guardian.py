@@ -16,6 +16,7 @@ from pathlib import Path
 
 import keepstep
 from keepstep.agent.workers import cleanup
+from keepstep.wire.memory.standstill import StandstillWait
 
 END_DEADLINE_S = 5.0
 
@@ -54,6 +55,7 @@ def main(segments: Path, *remove: Path) -> None:
     """Wait for the pipe to close, then kill the workers and remove the directories."""
     while os.read(0, 4096):
         pass
+    StandstillWait("the workers are killed", None, warn=lambda text: None).run(segments)  # it has no log
     cleanup.kill_users_of(segments)
     for folder in remove:
         cleanup.remove(folder)

@@ -40,8 +40,10 @@ from keepstep.core.actions import Prepare, StartWorker
 from keepstep.core.events import WorkerExited
 from keepstep.errors import UsageError, WireError
 from keepstep.wire.forking import WaitingChild
+from keepstep.wire.memory import shared_memory
 from keepstep.wire.memory.flight_recorder import flight_recorder_path
 from keepstep.wire.memory.shared_memory import DEFAULT_RECORD_BYTES, WaitsFor, WorkerSegment
+from keepstep.wire.memory.standstill import POLL_S, StandstillWait
 from keepstep.wire.messages import JobSpec
 from keepstep.wire.transport.tls import TlsFiles
 
@@ -197,7 +199,7 @@ class NodeWorkers:
         self._spare_forks: dict[frozenset[int], SpareForks] = defaultdict(SpareForks)
         self._starting: dict[int, asyncio.Task[None]] = {}  # by worker, unless its start is cancelled
         self._prestarting: dict[int, asyncio.Task[None]] = {}  # by slot
-        self._start_tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[Any]] = set()
         self._prestarted: dict[int, PrestartedProcess] = {}  # by slot
 
     def __iter__(self) -> Iterator[WorkerProcess]:
@@ -229,9 +231,9 @@ class NodeWorkers:
         task.add_done_callback(lambda _: self._starting.pop(number, None))
         self._track(task)
 
-    def _track(self, task: asyncio.Task[None]) -> None:
-        self._start_tasks.add(task)
-        task.add_done_callback(self._start_tasks.discard)
+    def _track(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     def is_starting(self, number: int) -> bool:
         return number in self._starting
@@ -332,6 +334,7 @@ class NodeWorkers:
             world_size=spec.world_size,
         )
         process.on_group_delay = partial(self._report_early, worker)
+        process.before_kill = partial(self.await_standstill, worker, "is killed")
         self._workers = dict(sorted({**self._workers, number: worker}.items()))  # starts end in any order
         return worker
 
@@ -385,7 +388,8 @@ class NodeWorkers:
                 process = Process.adopt(known.pid, known.started, partial(self._ended, number))
             if process is None:
                 process = Process.exited(known.pid, known.started, known.status)
-            self._workers[number] = WorkerProcess(
+                segment.nccl_generation = None
+            worker = self._workers[number] = WorkerProcess(
                 number=number,
                 slot=known.slot,
                 world_size=known.world_size,
@@ -395,7 +399,8 @@ class NodeWorkers:
                 python_pid=known.python_pid if process.alive else None,
                 died_in=None if process.alive else known.died_in or self._announcements.generation or 0,
             )
-            process.on_group_delay = partial(self._report_early, self._workers[number])
+            process.on_group_delay = partial(self._report_early, worker)
+            process.before_kill = partial(self.await_standstill, worker, "is killed")
 
     def describe(self) -> list[dict[str, Any]]:
         """Return the workers as JSON values for the state file."""
@@ -479,9 +484,20 @@ class NodeWorkers:
                 path.unlink()
 
     def kill_all(self) -> None:
-        """Send SIGKILL to all workers."""
+        """Send SIGKILL to all workers. Those with NCCL communicators get it after `await_standstill`."""
         for worker in self.living():
-            worker.process.kill()
+            if worker.segment.nccl_generation is None:
+                worker.process.kill()
+            else:
+                self._track(asyncio.create_task(worker.process.end()))
+
+    async def await_standstill(self, worker: WorkerProcess, fate: str) -> None:
+        """Wait until the end of a worker can fault no other GPU. Does not yield if it has no NCCL communicators."""
+        if not worker.alive or (generation := worker.segment.nccl_generation) is None:
+            return
+        wait = StandstillWait(f"worker {worker.number} {fate}", generation, log.warning)
+        while worker.alive and not wait.is_over(peer.segment for peer in self.living()):
+            await asyncio.sleep(POLL_S)
 
     def forward(self, worker: WorkerProcess, number: int, grace_s: float, *, wrapper: bool) -> None:
         """Pass a stop signal on to a rank. A spare is killed: its handler would save state that is not the job's."""
@@ -503,8 +519,8 @@ class NodeWorkers:
         self._cancel_starts()
         idle = [prestarted.end() for prestarted in self._prestarted.values()]
         await asyncio.gather(*idle, *(worker.process.end(grace_s) for worker in self.living()))
-        if self._start_tasks:
-            await asyncio.wait(self._start_tasks, timeout=_START_EXIT_WAIT_S)
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=_START_EXIT_WAIT_S)
 
     def _cancel_starts(self) -> None:
         self._starting.clear()
@@ -583,6 +599,7 @@ class NodeWorkers:
         if worker is None:  # its start was cancelled
             return
         worker.died_in = self._announcements.generation or 0
+        worker.segment.nccl_generation = None
         early_report = worker.dying
         self._on_exit(
             worker,
@@ -598,6 +615,7 @@ class NodeWorkers:
 
     def _report_early(self, worker: WorkerProcess, status: int | None) -> None:
         """Let a recovery begin while the worker still holds its slot."""
+        worker.segment.nccl_generation = None
         status = worker.segment.exit_status if status is None else status
         if worker.dying is None and status != 0:
             worker.dying = replace(self._exit_event(worker, status), gone=False)
@@ -638,4 +656,5 @@ def _input_of(placement: WorkerPlacement) -> int | None:
 
 def _files(segment_dir: Path, number: int) -> tuple[Path, Path]:
     """Return the paths of a worker's segment and stack dump file."""
-    return segment_dir / f"worker-{number}.page", segment_dir / f"worker-{number}.stacks"
+    path = shared_memory.segment_path(segment_dir, number)
+    return path, path.with_suffix(".stacks")

@@ -12,7 +12,7 @@ import os
 import resource
 import signal
 import subprocess
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
 from keepstep import clock
 from keepstep.agent.workers import pidfd, procfs
@@ -67,6 +67,7 @@ class Process:
 
     Attributes:
         on_group_delay: Called with the leader's status, if the group outlasts it by more than a moment.
+        before_kill: Awaited by `end` before its SIGKILL.
         leftovers: The members that have outlasted the deadline.
     """
 
@@ -85,6 +86,7 @@ class Process:
         self.signalled = False  # a stop signal has been forwarded
         self.on_group_delay: Callable[[int | None], None] | None = None
         self.leftovers: list[int] = []
+        self.before_kill: Callable[[], Awaitable[None]] | None = None
         self._group_deadline_s = 0.0
         self._child = child
         self._forked_by = forked_by
@@ -252,6 +254,8 @@ class Process:
         while (left_s := deadline_s - clock.running_s()) > 0 and not self._stopped():
             if await self.wait(min(left_s, STOPPED_CHECK_S)):
                 return True
+        if self.before_kill is not None:
+            await self.before_kill()
         self.kill()
         return await self.wait(KILL_DEADLINE_S)
 

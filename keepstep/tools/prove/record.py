@@ -41,6 +41,7 @@ class RunRecord:
 
     Attributes:
         past_limit: The ranks that have committed a later step. If there are any, the record has no `finals`.
+        uses_gpu: The digests of a call of `optimizer.step()` are those of tensors on a GPU.
     """
 
     def __init__(
@@ -50,6 +51,7 @@ class RunRecord:
         self._ignored = ignored
         self._max_steps = max_steps
         self.past_limit: set[int] = set()
+        self.uses_gpu = False
         self.lines: list[StepReport] = []
         self.values: dict[int, dict[int, Mapping[str, float]]] = {}
         self.digests: dict[int, dict[int, Digests]] = {}
@@ -94,6 +96,7 @@ class RunRecord:
                 self.past_limit.add(rank)
             return
         if "tensors" in fields:
+            self.uses_gpu |= fields.get("uses_gpu", False)
             digests = Digests(_sum(fields["tensors"]), entry.path, entry.offset, entry.size)
             if fields.get("final"):
                 self.finals[rank] = digests

@@ -8,11 +8,12 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import psutil
 
+from keepstep.core.worker.standstill import LONG_QUIET_S
 from keepstep.tools.local_job import END_GRACE_S, POLL_S, JobFailed, starting
 from keepstep.tools.prove.record import RunRecord
 
@@ -68,14 +69,35 @@ def record_under_torchrun(
             time.sleep(POLL_S)
         raise JobFailed(f"under torchrun, the script did not finish within {limit_s:.0f} s")
     finally:
-        _kill(process, folder)
+        try:
+            if record.uses_gpu and process.poll() is None:
+                _stop_launches(folder)
+        finally:
+            _kill(process, folder)
+
+
+def _stop_launches(folder: Path) -> None:
+    """Stop the job's processes, and let their queued collectives finish or come to a standstill.
+
+    A kill during an NVLink transfer can fault the GPUs. Under torchrun, no rank samples its collectives.
+    """
+    for process in _processes_of(folder):
+        with contextlib.suppress(psutil.Error):
+            process.suspend()
+    time.sleep(LONG_QUIET_S)
 
 
 def _kill(torchrun: subprocess.Popen[bytes], folder: Path) -> None:
     """End the job with SIGKILL, so that the script's signal handlers save nothing for the next run."""
     torchrun.kill()  # first, because it would send SIGTERM to the other ranks when one dies
     torchrun.wait(END_GRACE_S)
+    for process in _processes_of(folder):
+        with contextlib.suppress(psutil.Error):
+            process.kill()
+
+
+def _processes_of(folder: Path) -> Iterator[psutil.Process]:
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):  # it has exited, or belongs to another user
             if process.environ().get(FOLDER_VARIABLE) == str(folder):
-                process.kill()
+                yield process

@@ -18,6 +18,7 @@ from keepstep.worker.groups.call_forms import RawCall
 from keepstep.worker.groups.cuda_work import DeviceWork
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.process.cuda_graphs import note_captured_collective, relaxed_capture_mode
+from keepstep.worker.process.standstill import sampler
 
 
 class GraphIssuer:
@@ -121,6 +122,8 @@ class GraphIssuer:
             self.issuer.reject(reason)
         self._groups.collectives += contents.counts.total()
         self._session.segment.collectives = self._groups.collectives
+        if sampler.is_paused and calls and isinstance(fabric := calls[0].route.link.fabric, NcclFabric):
+            sampler.wait_while_paused(fabric)
         if log.retains:
             self._replay_tracked(calls, contents.lock, replay)
         else:

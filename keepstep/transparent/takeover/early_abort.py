@@ -24,9 +24,9 @@ from keepstep.exit_codes import EXIT_PEER_LOST
 from keepstep.transparent.collectives.connections.link import LINK_ERRORS, poll_scale
 from keepstep.transparent.collectives.reconnector import Reconnector
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
-from keepstep.transparent.takeover.script_hold import hold_script
 from keepstep.transparent.tensors import TensorState
 from keepstep.worker.groups.store import AgentStore
+from keepstep.worker.process.script_hold import hold_script
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s
 

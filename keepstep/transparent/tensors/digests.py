@@ -48,7 +48,9 @@ class CallRecorder:
     def write(self) -> None:
         """Write the result of the last call, if there was one."""
         if self._calls and self._is_wanted():
-            self._reports.write(self._rank, report_line("fingerprint", self._calls - 1, self._tensors))
+            line = report_line("fingerprint", self._calls - 1, self._tensors)
+            uses_gpu = any(tensor.is_cuda for tensor in self._tensors.values())
+            self._reports.write(self._rank, line | {"uses_gpu": uses_gpu})
 
 
 def report_line(kind: str, step: int, tensors: Mapping[str, Tensor]) -> dict[str, Any]:

@@ -17,11 +17,13 @@ import time
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from types import TracebackType
 
 from keepstep.core.overhead import OverheadTimed
 from keepstep.core.timeouts import Workload
 from keepstep.core.worker.settings import WORKER_DEFAULTS
+from keepstep.core.worker.standstill import CollectiveActivity
 from keepstep.errors import WireError
 from keepstep.wire.chunks import ChunkArea
 
@@ -54,6 +56,9 @@ _WORD_NCCL_SETUP_NS = 39
 _WORD_STATE_BYTES, _WORD_STARTUP_NS, _WORD_INHERITED_STEP_NS = range(40, 43)
 _WORD_OVERDUE_MS, _WORD_EXPIRED, _WORD_STALLED_MS = 43, 44, 45
 _WORD_HEARTBEAT_NS, _WORD_WAIT, _WORD_USES_GPU, _WORD_TIMEOUT_IS_FATAL = range(46, 50)
+# For `standstill.py`. Generations are stored plus one, so that 0 means none.
+_WORD_NCCL_GENERATION, _WORD_PAUSED_GENERATION, _WORD_PAUSED_UNTIL_NS = range(50, 53)
+_WORD_SAMPLED_NS, _WORD_CHANGED_NS, _WORD_QUIET_NS = range(53, 56)
 # Totals of the steps whose overhead was measured: their number, their ns, and then the ns of each cause.
 _WORD_MEASURED_STEPS, _WORD_MEASURED_NS, _WORD_OVERHEAD_NS = range(64, 67)
 # A ring buffer of this rank's compute time in its latest steps, in ns (0 if not known yet).
@@ -136,6 +141,11 @@ class Totals:
     gates: int
     gates_s: float
     record_bytes: int
+
+
+def segment_path(folder: Path, worker: int | str) -> Path:
+    """Return the file of a worker's segment in its node's folder."""
+    return folder / f"worker-{worker}.page"
 
 
 class WorkerSegment:
@@ -425,7 +435,7 @@ class WorkerSegment:
 
     @property
     def is_expired(self) -> bool:
-        """Whether the overdue timeout takes effect. This is the only word that the agent sets."""
+        """Whether the overdue timeout takes effect. The agent sets it."""
         return bool(self._words[_WORD_EXPIRED])
 
     @is_expired.setter
@@ -477,6 +487,45 @@ class WorkerSegment:
     @uses_gpu.setter
     def uses_gpu(self, value: bool) -> None:
         self._words[_WORD_USES_GPU] = value
+
+    # ---- the wait for a standstill --------------------------------------------------------------------
+
+    @property
+    def nccl_generation(self) -> int | None:
+        """The oldest generation in which the worker has NCCL communicators. The agent clears it for a dead one."""
+        stored = self._words[_WORD_NCCL_GENERATION]
+        return stored - 1 if stored else None
+
+    @nccl_generation.setter
+    def nccl_generation(self, value: int | None) -> None:
+        self._words[_WORD_NCCL_GENERATION] = 0 if value is None else value + 1
+
+    def pause_launches(self, generation: int, until_s: float) -> None:
+        """Ask the worker to launch no collective while `nccl_generation` is `generation`. Any process may call it."""
+        self._words[_WORD_PAUSED_UNTIL_NS] = int(until_s * 1e9)
+        self._words[_WORD_PAUSED_GENERATION] = generation + 1
+
+    def are_launches_paused(self) -> bool:
+        """Return whether a request of `pause_launches` is in force."""
+        words = self._words
+        is_meant = words[_WORD_PAUSED_GENERATION] == words[_WORD_NCCL_GENERATION]
+        return is_meant and time.monotonic_ns() < words[_WORD_PAUSED_UNTIL_NS]
+
+    @property
+    def collective_activity(self) -> CollectiveActivity:
+        """The worker's latest sample. `sampled_s` is read first and written last, so no other field is older."""
+        words = self._words
+        return CollectiveActivity(
+            sampled_s=words[_WORD_SAMPLED_NS] / 1e9,
+            changed_s=words[_WORD_CHANGED_NS] / 1e9,
+            quiet_s=words[_WORD_QUIET_NS] / 1e9,
+        )
+
+    @collective_activity.setter
+    def collective_activity(self, value: CollectiveActivity) -> None:
+        self._words[_WORD_CHANGED_NS] = int(value.changed_s * 1e9)
+        self._words[_WORD_QUIET_NS] = int(value.quiet_s * 1e9)
+        self._words[_WORD_SAMPLED_NS] = int(value.sampled_s * 1e9)
 
     # ---- records ------------------------------------------------------------------------------------
 

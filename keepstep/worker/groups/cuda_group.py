@@ -32,6 +32,7 @@ from keepstep.worker.groups.work import outputs_of
 from keepstep.worker.process.devices import without_error_handling
 from keepstep.worker.process.errors.error_classifier import NCCL_FAULT_TEXT
 from keepstep.worker.process.forked_children import keep_in_forks
+from keepstep.worker.process.standstill import sampler
 
 CAPTURED = (
     "a collective is being captured in a CUDA graph, which could not be replayed after a recovery. "
@@ -247,6 +248,8 @@ class NcclGroup:
         if name not in self._connected_operations:
             return self.launch(call, self._fabric.device).native
         self._fabric.may_hold_unsent_data = True
+        if sampler.is_paused:
+            sampler.wait_while_paused(self._fabric)
         with self._launching:
             self._fabric.check()
             return getattr(self._group, name)(*arguments)
@@ -261,6 +264,7 @@ class NcclGroup:
         """Add operations to the CUDA graph that the current stream captures, and return PyTorch's handle."""
         if (tensor := first_tensor(calls)) is not None:
             self._fabric.device = tensor.device
+        sampler.watch(self._fabric)
         self._prepare_capture()
         captured = [NcclCall(name, arguments, self._work_type(self._fabric)) for name, arguments in calls]
         return self._enqueue_group(captured) if grouped else self._enqueue(captured[0])
@@ -346,7 +350,10 @@ class NcclGroup:
         needed = {one for call in calls for one in self._connections(call, grouped)}
         if new := [one for one in needed if one[0] not in self._connected]:
             self._rendezvous(new)
+            sampler.watch(self._fabric)
         may_connect = (self._fabric.retries_steps and self._meet_for_algorithm(calls[0])) or bool(new)
+        if sampler.is_paused:
+            sampler.wait_while_paused(self._fabric)
         # This blocks on a full queue, which an abort can release as long as the lock is free.
         reached = torch.cuda.current_stream(self._fabric.device).record_event()
         started_s = clock.running_s()

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import functools
-import threading
 from collections.abc import Callable, Hashable, Iterable
 from typing import Any, Protocol
 
 import torch
+
+from keepstep.worker.process.standstill import SampledCommunicators
 
 ASYNCHRONOUS_ERROR = "NCCL reported an asynchronous error"
 # The public wrappers of these take longer than CUDA itself, and each collective needs both twice.
@@ -25,14 +26,13 @@ def _cached_stream(gpu: int, identity: Hashable) -> torch.cuda.Stream:
     return torch.cuda.current_stream(gpu)
 
 
-class Communicators(Protocol):
+class Communicators(SampledCommunicators, Protocol):
     """The NCCL communicators of one generation (`NcclFabric`), as their groups and operations use them."""
 
     device: torch.device
     failure: str
     may_hold_unsent_data: bool
     retries_steps: bool
-    aborting: threading.Event
     setup_timeout_s: Callable[[float], float]
     on_setup: Callable[[float], None]
 
@@ -150,6 +150,14 @@ class DeviceWork:
     def has_ended(self) -> bool:
         """Like `is_completed`, but also true if only other kernels keep the waiting stream from the result."""
         return self.is_completed() or (self._outcome is not None and self._outcome.done())
+
+    def has_left_gpu(self) -> bool:
+        """Like `has_ended`, but a failure of the generation ends nothing. Raises RuntimeError if the GPU has failed."""
+        if self._succeeded or (self._outcome is not None and self._outcome.done()):
+            return True
+        if (native := self.native) is not None:
+            return bool(native.is_completed())
+        return self.event is not None and bool(self.event.query())
 
     def _has_failed(self, native: Any) -> bool:
         """Return whether PyTorch has completed the operation with an error, while its kernel still waits."""

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 from keepstep import clock
+from keepstep.core.worker.standstill import quiet_period_s
 from keepstep.errors import ProtectionError
 from keepstep.worker.groups.backend_names import NcclRequest
 from keepstep.worker.groups.cuda_group import Meet, NcclGroup, run_concurrently
@@ -25,6 +26,8 @@ from keepstep.worker.groups.gloo import GlooFabric
 from keepstep.worker.groups.late_gloo import LateGlooGroup
 from keepstep.worker.groups.nccl2 import Nccl2Group
 from keepstep.worker.groups.store import AgentStore
+from keepstep.worker.process.cuda_graphs import may_hold_communicators, select_gpu
+from keepstep.worker.process.standstill import CollectiveSample
 
 # Must be set before the first group is created. No variable of NCCL itself belongs here: it would apply to every
 # communicator of the process, and one that is shared with another program hangs unless both have the same value.
@@ -217,6 +220,29 @@ class NcclFabric(GlooFabric):
     def activity(self) -> Hashable:
         on_host = super().activity()
         return None if on_host is None else (on_host, len(self.running()))
+
+    def sample_collectives(self) -> CollectiveSample:
+        """Return what the GPU has yet to finish, also after a failure. Selects the GPU."""
+        select_gpu(self.device)
+        works = (reference() for reference in self._launched.keyrefs())
+        # The sample keeps these handles alive, since the script may drop them after a failure.
+        reached = {work: work.reached.query() for work in works if work and not work.has_left_gpu()}
+        # A receive may be posted long before its send, while the GPU computes its way to other collectives.
+        has_reached = any(is_reached and not work.is_message for work, is_reached in reached.items())
+        has_reached |= bool(reached) and all(reached.values())
+        is_launching = self.is_launching()
+        # After an error, PyTorch shows an operation as ended while its kernel still runs.
+        may_be_in_collective = not reached and (is_launching or bool(self.failure))
+        # An unprotected job's collectives have no handles, but the default stream usually waits for them.
+        has_work = bool(reached) or not torch.cuda.default_stream(self.device).query()
+        return CollectiveSample(
+            state=(reached, is_launching, has_work),
+            quiet_s=quiet_period_s(
+                is_in_collective=has_reached or may_be_in_collective,
+                has_other_work=has_work,
+                has_graphs=bool(self.graph_destroyers) or may_hold_communicators(),
+            ),
+        )
 
     # ---- waiting --------------------------------------------------------------------------------
 

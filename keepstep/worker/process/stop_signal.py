@@ -20,6 +20,7 @@ from torch.utils.data._utils import signal_handling
 
 from keepstep import clock
 from keepstep.patching.pytorch import torch_patches
+from keepstep.worker.process.standstill import sampler
 
 STOPPING_S = 300.0  # a script that trains for longer after its handler has run is not going to stop
 
@@ -164,6 +165,7 @@ def recently_handled() -> str | None:
 
 
 def _exit_by(number: int) -> None:
+    sampler.wait_before_exit()
     # `signal.signal` works only on the main thread, which may be blocked.
     ctypes.CDLL(None).signal(number, ctypes.c_void_p(0))
     os.kill(os.getpid(), number)

@@ -152,6 +152,13 @@ class Faults:
             return
         if fault.kind == GPU_ERROR:
             self._break_device()
+        self._send_signal(fault)
+
+    def _send_signal(self, fault: Fault) -> None:
+        if (
+            fault.kind == "kill" and fault.wait
+        ):  # a stopped process keeps its GPU memory, so it faults no peer
+            self._session.prepare_exit()
         os.kill(os.getpid(), SIGNALS[fault.kind])
 
     def _inject_nan(self, number: int, fault: Fault, output: object) -> object:
@@ -185,7 +192,7 @@ class Faults:
             self._session.on_device_error(error)
 
     def _inject_after(self, fault: Fault, delay_s: float) -> None:
-        timer = threading.Timer(delay_s, os.kill, (os.getpid(), SIGNALS[fault.kind]))
+        timer = threading.Timer(delay_s, self._send_signal, (fault,))
         timer.daemon = True
         timer.start()
 

@@ -65,6 +65,8 @@ from keepstep.worker.process.cuda_graphs import is_capturing, tolerate_graph_cap
 from keepstep.worker.process.errors.error_classifier import shorten_error
 from keepstep.worker.process.errors.error_origin import at_script_line
 from keepstep.worker.process.errors.storage_errors import storage_error
+from keepstep.worker.process.script_hold import hold_script
+from keepstep.worker.process.standstill import sampler
 from keepstep.worker.session.checkpoint_control import CheckpointControl
 from keepstep.worker.session.checks import LAST_REJECTED_STEP, Checks
 from keepstep.worker.session.inexact import InexactReasons
@@ -73,6 +75,7 @@ Message = TypeVar("Message")
 
 RESTART_TIMEOUT_S = 600.0
 FAILURE_REPORT_REPEAT_S = 5.0
+_EXIT_LOCK_S = 0.25  # the lock's owner may itself be waiting to exit
 AWAITING = frozenset({WorkerPhase.WAIT, WorkerPhase.LOAD})
 
 
@@ -104,6 +107,7 @@ class Session:
         self.identity = identity
         self._mutex = threading.RLock()
         self.lock = threading.Condition(self._mutex)
+        self.exiting = threading.RLock()  # the first thread that ends the process keeps it
         self.machine = WorkerMachine(identity.worker)
         self.todo: deque[WorkerAction] = deque()
         self.serving: ServeState | None = None
@@ -479,7 +483,7 @@ class Session:
             self.abort("every rank has finished")
 
     def terminate(self, reason: str, *, status: int = EXIT_FENCED) -> NoReturn:
-        """Log `reason` and exit the process immediately. Its worker id is never reused."""
+        """Log `reason` and exit without running any more of the script. Its worker id is never reused."""
         try:
             self.log(f"exiting: {reason}")
             sys.stdout.flush()
@@ -494,8 +498,23 @@ class Session:
 
     def exit_now(self, status: int) -> NoReturn:
         """Exit without logging. The status is saved in shared memory in case the agent is down."""
-        self.segment.exit_status = status
-        os._exit(status)
+        try:
+            self.prepare_exit()
+        finally:
+            self.segment.exit_status = status
+            self.segment.nccl_generation = None
+            os._exit(status)
+
+    def prepare_exit(self) -> None:
+        """Wait until the end of this process can fault no other GPU. The caller must then end it.
+
+        Callers rely on an immediate exit, so neither the script nor the state machine advances meanwhile.
+        """
+        self.exiting.acquire()
+        if sampler.has_communicators:
+            hold_script()
+            self._mutex.acquire(timeout=_EXIT_LOCK_S)
+            sampler.wait_before_exit()
 
     def _orphaned(self, alone_s: float) -> None:
         reason = f"job {self.identity.job} has had no agent on this node for {alone_s:.0f} s"

@@ -304,3 +304,5 @@ class ExitHooks:
         session.groups.detach()
         if isinstance(fabric, NcclFabric):
             fabric.release_at_exit()
+        with session.exiting:  # another thread may be about to exit with its own status
+            pass

@@ -18,8 +18,10 @@ import torch
 import torch.distributed as dist
 
 from keepstep import clock
+from keepstep.core.worker.standstill import quiet_period_s
 from keepstep.worker.process.cuda_graphs import select_gpu, side_stream
 from keepstep.worker.process.devices import without_error_handling
+from keepstep.worker.process.standstill import CollectiveSample, sampler
 from keepstep.worker.process.torch_internals import HAS_NCCL2, RELEASE
 from keepstep.worker.transfer.errors import TransferError
 
@@ -34,9 +36,11 @@ class NcclLink:
     def __init__(self, rank: int, wait: Wait) -> None:
         self._rank = rank
         self._wait = wait
+        self.aborting = threading.Event()
         self._backend: Any = None
         self._stream = side_stream()
         self._in_flight: torch.Tensor | None = None  # kept allocated until NCCL is done with it
+        self._chunks = 0
         self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()  # one at a time
         self._returned = threading.Event()
         self._error: str | None = None
@@ -58,6 +62,7 @@ class NcclLink:
             else:
                 self._backend = dist.ProcessGroupNCCL(store, self._rank, 2, options)
 
+        sampler.watch(self)
         self._call(create)
 
     def send(self, data: torch.Tensor) -> None:
@@ -69,12 +74,22 @@ class NcclLink:
         self._run("recv", data)
 
     def _run(self, name: str, data: torch.Tensor) -> None:
+        if sampler.is_paused:
+            sampler.wait_while_paused(self)
         self._in_flight = data
+        self._chunks += 1
         self._stream.wait_stream(torch.cuda.current_stream())
         # `wait` only makes the link's stream follow the operation.
         self._call(lambda: getattr(self._backend, name)([data], 1 - self._rank, 0).wait())
         self._wait(self._has_completed)
         self._in_flight = None
+
+    def sample_collectives(self) -> CollectiveSample:
+        """Return whether a chunk is in flight, and which. Selects the GPU."""
+        select_gpu(self._stream.device)
+        is_busy = self._in_flight is not None and not (self._returned.is_set() and self._stream.query())
+        quiet_s = quiet_period_s(is_in_collective=is_busy, has_other_work=False, has_graphs=False)
+        return CollectiveSample(state=(self._chunks, is_busy), quiet_s=quiet_s)
 
     def _has_completed(self) -> bool:
         if (status := self._backend.get_error().name) != "SUCCESS":
@@ -90,6 +105,9 @@ class NcclLink:
 
     def close(self) -> None:
         """Abort the communicator. Raises TransferError if its kernel still runs after ABORT_TIMEOUT_S."""
+        self.aborting.set()
+        # Without a chunk in flight, the peer's kernel can only be waiting.
+        sampler.release(self, waits=self._in_flight is not None)
         self._calls.put(None)
         clock.join(self._thread, ABORT_TIMEOUT_S)
         if self._in_flight is not None and not self._stream.query():

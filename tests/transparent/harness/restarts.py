@@ -7,6 +7,7 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
+from tests.integration.jobs import without_waits
 from tests.transparent.harness.checks import assert_continues
 from tests.transparent.harness.job import JobDescription
 from tests.transparent.harness.outcome import Outcome
@@ -37,7 +38,7 @@ def check_early_restarts(
     baseline = shared_baseline(folder / "baseline", job)
     job = dataclasses.replace(
         job,
-        environment={**job.environment, "KEEPSTEP_FAULTS": json.dumps(list(faults))},
+        environment={**job.environment, "KEEPSTEP_FAULTS": json.dumps(without_waits(faults))},
         options=(*job.options, "--max-restarts", "20"),
     )
     outcome = run_protected(folder / "protected", job, kills)

@@ -8,7 +8,13 @@ from keepstep.core.faults import Fault, fault_from_mapping, parse_fault
 
 
 @pytest.mark.parametrize(
-    "text", ["rank=2,step=7,at=backward", "rank=0,step=0,at=random", "rank=1,step=3,at=gate,kind=stop"]
+    "text",
+    [
+        "rank=2,step=7,at=backward",
+        "rank=0,step=0,at=random",
+        "rank=1,step=3,at=gate,kind=stop",
+        "rank=1,step=3,at=backward,wait=no",
+    ],
 )
 def test_fault_round_trips(text: str) -> None:
     assert str(parse_fault(text)) == text
@@ -18,6 +24,7 @@ def test_place_and_kind_have_defaults() -> None:
     assert parse_fault("rank=2, step=7") == Fault(rank=2, step=7, at="random", kind="kill")
     assert parse_fault("rank=2,step=7", kind="stop").kind == "stop"
     assert fault_from_mapping({"rank": 2, "step": 7, "kind": "stop"}).kind == "stop"
+    assert parse_fault("rank=2,step=7").wait and parse_fault("rank=2,step=7,wait=yes").wait
 
 
 @pytest.mark.parametrize(
@@ -32,6 +39,8 @@ def test_place_and_kind_have_defaults() -> None:
         ("rank=1,step=2,at=update,kind=miss", "requires at=gate"),
         ("rank=1,step=2,rank=3", "given twice"),
         ("rank=1,step=2,where=gate", "unknown name 'where'"),
+        ("rank=1,step=2,wait=1", "wait must be yes or no"),
+        ("rank=1,step=2,kind=stop,wait=no", "applies only to a kill"),
         ("rank", "not NAME=VALUE"),
         ("", "not NAME=VALUE"),
     ],

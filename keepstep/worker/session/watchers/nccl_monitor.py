@@ -7,6 +7,7 @@ waited for a peer, so a device that is still busy afterwards is stuck, or in a v
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import threading
 import time
@@ -16,6 +17,7 @@ import torch
 
 from keepstep.core.worker import nccl_abort
 from keepstep.exit_codes import EXIT_GPU_BUSY, EXIT_PEER_LOST
+from keepstep.inputs.nccl import nccl_settings
 from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.process.cuda_graphs import (
@@ -25,6 +27,7 @@ from keepstep.worker.process.cuda_graphs import (
     tolerate_graph_capture,
 )
 from keepstep.worker.process.forked_children import never_free
+from keepstep.worker.process.standstill import sampler
 from keepstep.worker.session.timeouts import timeout_s
 
 if TYPE_CHECKING:
@@ -34,15 +37,29 @@ INTERVAL_S = 0.25
 UNPROTECTED_EXIT_S = 1.0  # how long the script of an unprotected job has to meet an error itself
 DEFERRED_POLL_S = 0.01
 SETUP_MARGIN_S = 5.0  # lets a nonblocking setup report its own timeout, which has more detail
+_NVLS_CAPABILITY = (9, 0)  # Hopper
+NVLS_NOTICE = (
+    "NCCL may be using NVLS, with which an abort and a new connection in the same process are untested. "
+    "If this recovery fails or hangs, set NCCL_NVLS_ENABLE=0."
+)
 
 
 def monitored_fabric(session: Session, hostname: str) -> NcclFabric:
     """Create the fabric of the session's current store, and start its monitor."""
     fabric = NcclFabric(hostname, session.gpu or torch.device("cuda", torch.cuda.current_device()))
+    sampler.attach(session.segment, session.identity.open_segment, session.log)
     fabric.on_device_error = session.on_device_error
     fabric.monitor = threading.Thread(target=Monitor(session, fabric).run, name="keepstep-gpu", daemon=True)
     fabric.monitor.start()
     return fabric
+
+
+@functools.cache
+def _warn_of_nvls(session: Session, device: torch.device) -> None:
+    """Log NVLS_NOTICE once. PyTorch does not tell whether NCCL has chosen NVLS, which also needs an NVSwitch."""
+    is_allowed = nccl_settings().get("NCCL_NVLS_ENABLE", "").strip() != "0"
+    if is_allowed and torch.cuda.get_device_capability(device) >= _NVLS_CAPABILITY:
+        session.log(NVLS_NOTICE)
 
 
 class Monitor:
@@ -77,6 +94,7 @@ class Monitor:
         session, fabric = self._session, self._fabric
         while not fabric.may_abort():
             time.sleep(DEFERRED_POLL_S)
+        sampler.release(fabric)
         if may_hold_communicators():
             # Such a job cannot recover, so the process is about to exit. An abort would wait for the script's
             # graphs, and so would the groups' destructors.
@@ -85,6 +103,8 @@ class Monitor:
         if fabric.device.index is not None:
             with contextlib.suppress(RuntimeError):  # the check after the abort reports a failed device
                 select_gpu(fabric.device)
+                if session.groups.aborted and not session.released:  # else the process is about to exit
+                    _warn_of_nvls(session, fabric.device)
         limit_s = timeout_s(session, "abort")
         # An abort frees memory and ends with a wait for the whole device, either of which invalidates a capture.
         is_exiting = not threading.main_thread().is_alive()  # a capture that is open now will never end

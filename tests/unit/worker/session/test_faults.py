@@ -26,7 +26,7 @@ def test_fault_fires_in_the_backward_pass(tmp_path: Path, monkeypatch: pytest.Mo
     signals = []
     monkeypatch.setattr(os, "kill", lambda _, number: signals.append(number))
     machine = SimpleNamespace(step_count=3, recovery_plan=None)
-    session = SimpleNamespace(live=True, rank=0, worker=0, machine=machine)
+    session = SimpleNamespace(live=True, rank=0, worker=0, machine=machine, prepare_exit=lambda: None)
     faults = Faults(read_faults(VARIABLE), tmp_path, session)
     faults.begin_block()
     try:

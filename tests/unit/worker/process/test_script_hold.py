@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from keepstep.transparent.takeover import script_hold
+from keepstep.worker.process import script_hold
 
 # The module runs without torch, whose import would take most of the time.
 PROGRAM = """
