@@ -87,6 +87,14 @@ def test_gpus_without_nvlink_get_no_mirror(stub: Lane, tmp_path: Path) -> None:
     assert not mirrors_of(check(tmp_path, job, [Kill(5, at="reduced")]))
 
 
+def test_replicas_stash_and_the_first_ranks_own_mirror_are_told_apart(stub: Lane, tmp_path: Path) -> None:
+    """Both are stored under rank 0, and neither has what the other rank needs."""
+    path = install_nvidia_smi(tmp_path, links=GPU + INACTIVE)
+    job = dataclasses.replace(DDP, arguments=["14", "private"], ranks=2, environment={"PATH": path})
+    [incident] = check(tmp_path, job, [Kill(10, ranks=(0,), at="reduced")]).incidents
+    assert incident["restarted_in_place"] == [1]
+
+
 def test_costly_mirror_is_given_up_and_the_replicas_still_recover(stub: Lane, tmp_path: Path) -> None:
     """On the stub, copying the gradients takes a large share of the step."""
     seen = []

@@ -87,11 +87,6 @@ def test_rehearsal_can_be_repeated_beside_drills_and_nan_checks(tmp_path):
     assert result["rehearsal"]["number"] == 2 and "nothing is saved first" in outcome.console
 
 
-def test_replica_does_not_rely_on_the_mirror_of_a_rank_with_private_state(tmp_path):
-    _, result = rehearsed(tmp_path, job_of("ddp", "private"), 0)
-    assert result["incident"]["comparison"]["result"] == "equal"
-
-
 def test_noisy_backward_gives_no_alarm(tmp_path):
     _, result = rehearsed(tmp_path, job_of("fsdp", "noisy"), 0, is_exact=False)
     assert result["incident"]["comparison"]["gradient_difference"] > 0

@@ -2,7 +2,6 @@
 
 noisy: backward passes are not deterministic.
 hidden: the targets depend on a C library's generator, which no snapshot holds.
-private: rank 0 alone keeps a running sum that is too large for a snapshot.
 """
 
 import ctypes
@@ -37,7 +36,6 @@ def main(options):
     model = fully_shard(model) if "fsdp" in options else nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters())
     torch.manual_seed(1 + rank)
-    total = torch.zeros(20_000_000 if "private" in options and rank == 0 else 1, device=DEVICE)
     for step, batch in enumerate(DataLoader(torch.randn(4 * STEPS, 8), batch_size=4, shuffle=True)):
         output = model(batch.to(DEVICE))
         if "noisy" in options:
@@ -48,7 +46,7 @@ def main(options):
         optimizer.step()
         optimizer.zero_grad()
         with Path(f"losses-{rank}.txt").open("a") as file:
-            file.write(f"{step} {loss.item()} {total.add_(loss.detach())[-1].item()}\n")
+            file.write(f"{step} {loss.item()}\n")
     dist.destroy_process_group()
 
 
