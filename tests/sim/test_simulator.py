@@ -15,6 +15,7 @@ import pytest
 from keepstep.core.actions import Announce, Persist
 from keepstep.core.events import AgentJoined, FailureReported
 from keepstep.core.job.machine import JobMachine
+from keepstep.core.state.recovery import RESTORE_CRASHED
 from keepstep.core.state.scheduling.backfill import BackfillQueue
 from keepstep.core.state.scheduling.migrations import MigrationStage
 from keepstep.core.worker.events import CollectiveFailed, CopyStarted, Interrupted, Publish
@@ -22,6 +23,7 @@ from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
 from keepstep.sim.cluster.cluster import Cluster
 from keepstep.sim.cluster.run import run_seed
 from keepstep.sim.cluster.scenario import FAULT_KINDS, NODE_KINDS, Scenario, ScenarioFault, generate_scenario
+from keepstep.sim.cluster.virtual_worker import VirtualWorker
 from keepstep.sim.fleet import FleetConfig, FleetSimulation
 
 SEEDS = 10_000
@@ -95,6 +97,34 @@ def test_mirrors_survive_any_one_fault_and_are_complete_again_afterwards() -> No
         assert cluster.controller.snapshot()["mirrors"]["covered"] == 2, f"{kind}, seed {seed}"
         rebuilds += sum("rebuilt_from_mirrors" in body for body in closed)
     assert rebuilds >= 36
+
+
+@pytest.mark.slow
+def test_restore_that_always_raises_costs_two_generations_and_a_rollback(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def fail(worker: VirtualWorker, source: object = None) -> None:
+        worker.handle(CollectiveFailed(reason=f"{RESTORE_CRASHED}: RuntimeError"))
+
+    monkeypatch.setattr(VirtualWorker, "copy_completed", fail)
+    monkeypatch.setattr(VirtualWorker, "_finish_rebuild", fail)
+    for seed, shards in itertools.product(range(12), (("a", "b"), ("a", "a"))):
+        kill = ScenarioFault(kind="kill", at_event=200 + seed, pool_name="member", pick=seed % 2 / 2)
+        scenario = Scenario(
+            seed=seed,
+            name="pair",
+            shards=shards,
+            spares=1,
+            free_slots=3,
+            nodes=2,
+            steps=40,
+            mirrors=True,
+            faults=(kill,),
+        )
+        cluster = Cluster(scenario)
+        cluster.run()
+        is_fresh = [generation.fresh for generation in cluster.invariants.maps.values()]
+        assert is_fresh == [True, False, False, True], f"seed {seed}, shards {shards}"
 
 
 def test_scenarios_cover_all_fault_kinds_and_layouts() -> None:

@@ -45,7 +45,13 @@ from keepstep.core.job.protection.self_checks import (
 from keepstep.core.job.protection.verification import advance_drills, drill_deadlines
 from keepstep.core.job.resizing import advance_resize, resize_deadlines, shrink_if_due
 from keepstep.core.job.restarts_in_place import is_warming_up, successors_in_place
-from keepstep.core.job.retries.escalation import count_failed_generation, may_reconnect, restart_in_place
+from keepstep.core.job.retries.escalation import (
+    abandon_restore,
+    count_failed_generation,
+    count_own_error,
+    may_reconnect,
+    restart_in_place,
+)
 from keepstep.core.job.retries.exceptions import advance_retries
 from keepstep.core.job.retries.nan import why_nan_retry_is_unavailable
 from keepstep.core.job.retries.rehearsal import advance_rehearsal, rehearsal_deadline_s
@@ -496,19 +502,27 @@ def _handle_failure_report(state: JobState, now_s: float) -> None:
     elif why := why_check_fails(state, SCRIPT):
         blame_missing_nodes(state, now_s)
         _give_up(state, why, now_s)
+    elif count_own_error(state, failure_report):
+        if not abandon_restore(state, failure_report, now_s):
+            _restart_after_saving(state, reason, "the same error has ended two generations", now_s)
     elif may_reconnect(state):
         generation = replacement_generation(newest, (), (), tuple(state.moves.retired))
         start_generation(state, generation, f"{reason}; reconnecting the same workers", now_s)
     elif not restart_in_place(state, failure_report.worker, now_s):
         why = f"{state.failed_generations.count - 1} consecutive generations failed to resume training"
-        count_lost_steps(state)
-        last = LastSave(
-            exit_code=state.recovery.last_exit_code or 1,
-            reason=f"{reason}; {why_not_recovered(state, why)}",
-            rolls_back=bool(may_restart_all(state, now_s) or smaller_size(state)),
-        )
-        if not save_first(state, last, now_s):
-            _restart(state, "rollback", last.reason, now_s)
+        _restart_after_saving(state, reason, why, now_s)
+
+
+def _restart_after_saving(state: JobState, reason: str, why: str, now_s: float) -> None:
+    """Roll back although all members are alive. `why` says why no further generation is tried."""
+    count_lost_steps(state)
+    last = LastSave(
+        exit_code=state.recovery.last_exit_code or 1,
+        reason=f"{reason}; {why_not_recovered(state, why)}",
+        rolls_back=bool(may_restart_all(state, now_s) or smaller_size(state)),
+    )
+    if not save_first(state, last, now_s):
+        _restart(state, "rollback", last.reason, now_s)
 
 
 def _describe_unreachable(state: JobState) -> str:

@@ -59,11 +59,13 @@ def failure_reported(state: JobState, event: FailureReported, now_s: float) -> N
     failed_s = now_s if event.first_evidence_s is None else min(event.first_evidence_s, now_s)
     if state.incident is not None:
         state.incident.first_evidence_s = min(state.incident.first_evidence_s, failed_s)
-    if state.recovery.failure_report is None:
-        until_s = now_s + report_wait_s(state)
-        state.recovery.failure_report = FailureReport(
+    first = state.recovery.failure_report
+    until_s = now_s + report_wait_s(state) if first is None else first.until_s
+    state.recovery.add_report(
+        FailureReport(
             worker=event.worker, reason=event.reason, failed_s=failed_s, seen_s=now_s, until_s=until_s
         )
+    )
 
 
 def progressed(

@@ -159,12 +159,13 @@ def _count_failure(
     if len(failures) <= MAX_REPEATED_ITEMS:
         state.persist("incident_phase", incident.body())
     tries = sum(one["rank"] == rank for one in failures)
-    if (not retry or tries >= state.config.start_failure_limit) and not _has_donor(state, rank):
+    if (not retry or tries >= state.config.start_failure_limit) and not has_donor(state, rank):
         state.recovery.unrestorable = reason
         state.recovery.snapshot_failed |= not retry
 
 
-def _has_donor(state: JobState, rank: int) -> bool:
+def has_donor(state: JobState, rank: int) -> bool:
+    """Return whether the source of a migration still holds the rank's state."""
     assert state.newest is not None
     return any(
         held == rank and state.is_member(donor) and state.members.workers[donor].active

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -76,11 +77,13 @@ class FailedGenerations:
     Attributes:
         timed_out: Those that failed only after a wait.
         restarts: Those that were answered by a restart in place.
+        own_errors: The reasons of those that failed with an error in Keepstep's restore.
     """
 
     count: int = 0
     timed_out: int = 0
     restarts: int = 0
+    own_errors: Counter[str] = field(default_factory=Counter)
 
 
 @dataclass(slots=True, kw_only=True)

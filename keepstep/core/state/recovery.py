@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from keepstep.core.state.incident import Incident
 from keepstep.core.state.membership import Place
+
+# A worker puts this into its report if its own code has raised the error, and no connection or peer has failed.
+RESTORE_CRASHED = "Keepstep's restore of the state failed"
 
 # An hour keeps restart overhead small, and the step count shows that the time was spent training.
 HEALTHY_S = 3600.0
@@ -59,6 +62,10 @@ class FailureReport:
     seen_s: float
     until_s: float
 
+    @property
+    def is_own_error(self) -> bool:
+        return RESTORE_CRASHED in self.reason
+
 
 @dataclass(slots=True, kw_only=True)
 class RecoveryState:
@@ -101,9 +108,12 @@ class RecoveryState:
         return self.last_incident if is_new else None
 
     def add_report(self, report: FailureReport) -> None:
-        """Keep the report if it is the first of its generation."""
-        if self.failure_report is None:
+        """Keep the report if it is the first of its generation, or names the error that its peers have only noticed."""
+        first = self.failure_report
+        if first is None:
             self.failure_report = report
+        elif report.is_own_error and not first.is_own_error:
+            self.failure_report = replace(first, worker=report.worker, reason=report.reason)
 
     def expect_exit(self, worker: int, rejection: str, until_s: float) -> None:
         """Note an announced exit. A peer's failure report then waits for the exit status, until `until_s`."""

@@ -44,6 +44,7 @@ from keepstep.worker.session.recovery.recovery_steps import (
     rendezvous,
     report_inexact,
     report_received,
+    reporting_own_errors,
 )
 from keepstep.worker.tensors.wrappers import with_wrappers
 
@@ -182,9 +183,12 @@ class Recovery:
 
     def _copy(self, generation: Generation, action: ReceiveState | RebuildState) -> None:
         session = self._session
-        copied = (
-            self._receive(action) if isinstance(action, ReceiveState) else self._rebuilding.rebuild(action)
-        )
+        with reporting_own_errors(session):
+            copied = (
+                self._receive(action)
+                if isinstance(action, ReceiveState)
+                else self._rebuilding.rebuild(action)
+            )
         report_received(session, generation, copied)
         report_inexact(session, "; ".join(session.protected.inexact.reasons()))
         if not copied.bit_exact:

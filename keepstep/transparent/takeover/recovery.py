@@ -44,7 +44,13 @@ from keepstep.worker.process.cuda_graphs import select_gpu
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery import device_transfer
-from keepstep.worker.session.recovery.recovery_steps import attempt, exchange_votes, open_fabric, rendezvous
+from keepstep.worker.session.recovery.recovery_steps import (
+    attempt,
+    exchange_votes,
+    open_fabric,
+    rendezvous,
+    reporting_own_errors,
+)
 from keepstep.worker.session.session import Released, Session
 from keepstep.worker.session.timeouts import timeout_s
 
@@ -222,8 +228,9 @@ class RecoveryThread:
             self._tensors.serving.offer(serving, nccl_is_idle=True)
         if action.get_state is not None:
             assert self.receiver is not None
-            if not self.receiver.receive(own.generation, action.get_state):
-                return
+            with reporting_own_errors(session):
+                if not self.receiver.receive(own.generation, action.get_state):
+                    return
             self.receiver = None
             device_transfer.decline(session)
         default_store().connect()

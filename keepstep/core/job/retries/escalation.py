@@ -1,16 +1,20 @@
 """Choose the next step when generations keep failing although no worker has died.
 
 The steps are: reconnect, restart the reporting worker in place, restart the others in place, and restart all ranks.
+None of the first three cures an error in Keepstep's own restore, so its second occurrence skips them.
 """
 
 from __future__ import annotations
 
-from keepstep.core.job.restarts_in_place import can_restore, kill_to_restart
+from keepstep.core.events import RestoreFailed
+from keepstep.core.job.restarts_in_place import can_restore, has_donor, kill_to_restart, restore_failed
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.recovery import FailureReport
 
 # A generation that fails sooner has met an error, such as a store that is restarting. Another attempt is cheap then.
 SHORTEST_TIMEOUT_S = 10.0
 MAX_TIMEOUTS = 3
+MAX_SAME_ERRORS = 2
 
 
 def count_failed_generation(state: JobState, now_s: float) -> None:
@@ -22,6 +26,29 @@ def count_failed_generation(state: JobState, now_s: float) -> None:
         return  # it lacked a silent rank, and the wait for that one has its own limit
     state.failed_generations.count += 1
     state.failed_generations.timed_out += has_timed_out
+
+
+def count_own_error(state: JobState, report: FailureReport) -> bool:
+    """Count a report of an error in Keepstep's restore. Returns whether that error has ended enough generations."""
+    errors = state.failed_generations.own_errors
+    if report.is_own_error:
+        errors[report.reason] += 1
+    return errors[report.reason] >= MAX_SAME_ERRORS
+
+
+def abandon_restore(state: JobState, report: FailureReport, now_s: float) -> bool:
+    """Treat the reporter as a worker that cannot restore its rank. Returns False if all ranks must restart instead.
+
+    A migration's source then keeps the rank. Otherwise, a transparent job rolls back without saving first, because
+    the new checkpoint would need the same restore.
+    """
+    rank = state.member_ranks[report.worker]
+    if not (state.transparent or has_donor(state, rank)):
+        return False
+    restore_failed(
+        state, RestoreFailed(worker=report.worker, rank=rank, reason=f"{report.reason}, twice"), now_s
+    )
+    return True
 
 
 def may_reconnect(state: JobState) -> bool:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import json
 import time
-from collections.abc import Callable, Sequence
+import traceback
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+import torch
 import torch.distributed as dist
 
 from keepstep.core.events import (
@@ -20,6 +23,7 @@ from keepstep.core.events import (
     StateReceived,
 )
 from keepstep.core.repeated_step import StepComparison
+from keepstep.core.state.recovery import RESTORE_CRASHED
 from keepstep.core.types import Course, Generation, Vote
 from keepstep.core.worker.events import (
     CollectiveFailed,
@@ -30,11 +34,13 @@ from keepstep.core.worker.recovery_plan import VoteTally, count_votes
 from keepstep.errors import KeepstepError, ProtectionError, UsageError
 from keepstep.wire import codec
 from keepstep.worker.groups.barriers import LocalBarrier
+from keepstep.worker.groups.cuda_group import CommunicatorSetupError
 from keepstep.worker.groups.exchange import CombinedExchange
 from keepstep.worker.groups.gloo import GlooFabric
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.process import output
+from keepstep.worker.process.errors.error_origin import is_internal
 from keepstep.worker.session import timeouts
 from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.session import Session
@@ -242,6 +248,23 @@ def attempt(session: Session, work: Callable[..., None], generation: Generation,
                 session.dispatch(CollectiveFailed(reason=reason))
         return False
     return True
+
+
+@contextlib.contextmanager
+def reporting_own_errors(session: Session) -> Iterator[None]:
+    """Around the restore of a rank's state, mark an unforeseen error as Keepstep's own for `attempt` to report.
+
+    Connections, peers and a lack of memory raise errors of known classes, which another generation may cure.
+    """
+    try:
+        yield
+    except (KeepstepError, OSError, dist.DistError, CommunicatorSetupError, torch.OutOfMemoryError):
+        raise
+    except Exception as error:
+        if not (isinstance(error, RuntimeError) or is_internal(error)):
+            raise
+        session.log(traceback.format_exc())
+        raise ProtectionError(f"{RESTORE_CRASHED}: {type(error).__name__}: {error}") from error
 
 
 def exchange_votes(
