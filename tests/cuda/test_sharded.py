@@ -13,6 +13,7 @@ LAYOUTS = {
     "fsdp": "fsdp --scaler --accumulate 2",
     "zero": "zero --keep-gradients --average",
     "muon": "fsdp --muon",
+    "llama": "llama --keep-gradients",
 }
 
 

@@ -141,6 +141,13 @@ def test_hsdp_restarts_the_ranks_that_have_communicated(tmp_path: Path) -> None:
     assert 0 in outcome.incidents[0]["restarted_in_place"]
 
 
+@pytest.mark.parametrize("flag", ["--keep-gradients", "--embedding-only"])
+def test_gradients_with_other_placements_are_rebuilt_from_mirrors(tmp_path: Path, flag: str) -> None:
+    job = JobDescription("llama_plan.py", ["10", "--device", "cuda", flag])
+    [incident] = check(tmp_path, job, [Kill(7, ranks=(1,), at="before backward")]).incidents
+    assert "1" in incident["rebuilt_from_mirrors"]
+
+
 def test_fsdp_is_rebuilt_from_mirrors(tmp_path: Path) -> None:
     job = JobDescription(
         "unreplicated.py",

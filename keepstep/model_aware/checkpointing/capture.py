@@ -96,17 +96,19 @@ class CheckpointCapture:
     def state(self, cursor: dict[str, Any] | None, final_barriers: int) -> SavedRankState:
         """Return a copy of everything but the tensors and the state record."""
         protected = self._protected
+        gradients = self._recorder.gradients
         return SavedRankState(
             values=protected.values(),
             modes=protected.modes.snapshot(),
             optimizers={name: type(one).__name__ for name, one in protected.optimizers.items()},
             registered=list(protected.others),
             state_tensors=[described for described, _ in state_tensors(protected)],
-            gradients=list(self._gradients()) if self._recorder.gradients.reused else None,
+            gradients=list(self._gradients()) if gradients.reused else None,
             buckets=ddp.known_layouts(),
             position=(cursor, final_barriers, rng.capture()),
             omitted=sorted(protected.copied_names()),
             inexact=[UNPROTECTED] if self._session.checks.disabled else [],
+            shardings=gradients.shardings(protected.parameters()) if gradients.reused else {},
         )
 
     def state_layout(self) -> StateLayout:

@@ -22,6 +22,7 @@ from keepstep.model_aware.state.gradients import SUFFIX
 from keepstep.model_aware.state.recorder import decode_record
 from keepstep.worker.mirror.rebuild import extras, rebuild_copy
 from keepstep.worker.mirror.shard.codec import CODEC
+from keepstep.worker.mirror.shard.distribution import empty_part
 from keepstep.worker.mirror.shard.shard import Shard
 from keepstep.worker.mirror.transport.client import MirrorReader
 from keepstep.worker.tensors import serialization
@@ -98,11 +99,12 @@ class ScratchRank:
         described, plain = self._optimizer_state(pieces)
         left = leftover_gradients(values)
         for name in values.gradients or ():
-            like = state_layout.tensors[name.removesuffix(SUFFIX)]
-            gradient = torch.empty_strided(
+            owner = name.removesuffix(SUFFIX)
+            like = state_layout.tensors[owner]
+            parameter = torch.empty_strided(
                 like.shape, like.strides, dtype=dtype_named(like.dtype), device="cpu"
             )
-            gradient.zero_()
+            gradient = empty_part(parameter, values.shardings.get(owner), parameter.dtype).zero_()
             if left is not None:
                 in_memory_order(gradient).copy_(left[name])
             pieces.append(Piece(name, gradient, group="gradients"))
@@ -124,6 +126,7 @@ class ScratchRank:
             buckets=buckets | state_layout.buckets,
             omitted=state_layout.omitted,
             inexact=inexact,
+            shardings=values.shardings,
         )
         return state, pieces
 

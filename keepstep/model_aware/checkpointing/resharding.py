@@ -124,8 +124,12 @@ class TensorResharder:
             is_needed = reader is self._first_part or name in self._targets or name in trained
             if name in states:
                 self._add_state(reader, states[name])
+            elif name in gradients and name.removesuffix(SUFFIX) in saved.shardings:
+                # Zeros need not be restored: the next backward pass creates the gradient with its placements.
+                if reader.tensor(name).any():
+                    raise UsageError(f"{name} is not sharded like its parameter, so it cannot be resharded")
             elif is_needed and name not in omitted:
-                # A gradient is sharded like its parameter.
+                # The other gradients are sharded like their parameters.
                 sharded_like = name.removesuffix(SUFFIX) if name in gradients else name
                 position = reader.position(sharded_like) if sharded_like in reader.specs else None
                 saved_block = _Block.at(position, spec.shape)

@@ -39,6 +39,7 @@ from keepstep.model_aware.loaders.base import DataCursor
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state import stateful
 from keepstep.model_aware.state.diverged import DIVERGED
+from keepstep.model_aware.state.gradients import SUFFIX
 from keepstep.model_aware.state.modes import ExtraState
 from keepstep.model_aware.state.recorder import decode_record, encode_record
 from keepstep.model_aware.state.registry import Protected
@@ -129,8 +130,10 @@ class ResizedPart:
         self.specs, self._replaced = self._resharder.finish(), set(self._resharder.sharded)
         if self._rank >= self._saved_ranks:
             self._start_new_rank()
+        dropped = {name + SUFFIX for name in own.state.shardings}
         own.state = dataclasses.replace(
             own.state,
+            gradients=own.state.gradients and [name for name in own.state.gradients if name not in dropped],
             state_tensors=list(self._resharder.state_tensors.values()),
             replica=own.state.replica and own.state.replica | {"replaced": sorted(self._replaced)},
             buckets={},  # DDP chooses them anew, as after a restart without Keepstep

@@ -107,7 +107,7 @@ def _load_tensors(reader: PartReader | ResizedPart, protected: Protected, saved:
             )
     targets |= optimizer_state.allocate(protected, saved.state_tensors, reader.specs)
     parameters = protected.parameters()
-    fit_gradients(parameters, set(saved.gradients or ()))
+    fit_gradients(parameters, set(saved.gradients or ()), saved.shardings)
     targets |= {name + SUFFIX: one.grad for name, one in parameters.items() if one.grad is not None}
     _check_names("the tensor", reader.specs, targets)
     with torch.no_grad():

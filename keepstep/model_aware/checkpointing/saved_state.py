@@ -6,7 +6,7 @@ import dataclasses
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from keepstep.worker.mirror.shard.distribution import Distribution
+from keepstep.worker.mirror.shard.distribution import Distribution, Sharding
 from keepstep.worker.tensors import serialization
 
 VALUES_BLOB, RECORD_BLOB = "values", "record"
@@ -43,6 +43,7 @@ class SavedRankState:
         replica: Set if a replica wrote the part: its data for `ReplicaChecker.after_copy`.
         inexact: Why a resumed run may differ from an uninterrupted one.
         setup: `ScriptSettings.encoded`.
+        shardings: By parameter, those of the saved gradients that are not distributed like it.
     """
 
     values: dict[str, Any]
@@ -57,6 +58,7 @@ class SavedRankState:
     replica: dict[str, Any] | None = None
     inexact: list[str] = field(default_factory=list)
     setup: bytes = b""
+    shardings: dict[str, Sharding] = field(default_factory=dict)
 
     def to_bytes(self) -> bytes:
         """Raises UnpackableError."""

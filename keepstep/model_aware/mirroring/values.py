@@ -20,6 +20,7 @@ from keepstep.model_aware.state.gradients import fit_gradients, gradients_of
 from keepstep.model_aware.state.optimizers import Shape
 from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.state.registry import Protected
+from keepstep.worker.mirror.shard.distribution import Sharding
 from keepstep.worker.tensors import serialization
 from keepstep.worker.tensors.tensors import in_memory_order, local_part
 
@@ -43,6 +44,7 @@ class RankValues:
         final: Taken at a barrier after the last step, which no update follows.
         record: The rank's state record, if it is small. It is used when all backups of the record are lost.
         replica: What a replica that shares the mirror needs to correct its copy. See `ReplicaChecker.source_data`.
+        shardings: Of those of `gradients` that are not distributed like their parameters.
     """
 
     items: dict[str, bytes]
@@ -55,6 +57,7 @@ class RankValues:
     context: dict[str, int] = field(default_factory=dict)
     job: bytes = b""
     replica: dict[str, Any] = field(default_factory=dict)
+    shardings: dict[str, Sharding] = field(default_factory=dict)
 
     def to_bytes(self) -> bytes:
         return serialization.to_bytes([getattr(self, one.name) for one in fields(self)])
@@ -101,6 +104,7 @@ class ValueTracker:
             self._buffer_shapes(),
             at_start=True,
             record=self._record(lineage),
+            shardings=self._shardings(),
         )
         return self.at_start
 
@@ -120,6 +124,7 @@ class ValueTracker:
             final=final,
             record=self._record(after),
             context=self._context(),
+            shardings=self._shardings(),
         )
         return self._at_barrier
 
@@ -129,7 +134,7 @@ class ValueTracker:
             if name in self._objects:
                 stateful.restore(self._objects[name], serialization.from_bytes(data))
         self._protected.modes.restore(serialization.from_bytes(values.items[MODES]))
-        gradients = fit_gradients(self._protected.parameters(), set(values.gradients or ()))
+        gradients = fit_gradients(self._protected.parameters(), set(values.gradients or ()), values.shardings)
         left = leftover_gradients(values)
         for name, gradient in gradients.items():
             gradient.zero_() if left is None else gradient.copy_(left[name])
@@ -154,6 +159,10 @@ class ValueTracker:
                     found.append(torch.distributed.get_rank())  # type: ignore[arg-type]
                 context[name] = zlib.crc32(repr(found).encode(), context.get(name, 0))
         return context
+
+    def _shardings(self) -> dict[str, Sharding]:
+        gradients = self._recorder.gradients
+        return gradients.shardings(self._protected.parameters()) if gradients.reused else {}
 
     def _buffer_shapes(self) -> dict[str, Shape]:
         recorded = self._recorder.recorded_buffers

@@ -155,6 +155,7 @@ class ModelAwareMigrationSource:
             extra={
                 "buffers": recorder.own_buffers(),
                 "gradients": recorder.gradients.reused,
+                "shardings": recorder.gradients.shardings(session.protected.parameters()),
                 "lineage": {"digest": after.digest, "step": after.step, "tail": list(after.tail)},
             },
         )

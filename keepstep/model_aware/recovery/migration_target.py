@@ -221,7 +221,8 @@ class ModelAwareMigrationTarget:
             return False
         content = serialization.from_bytes(switch.values)
         try:
-            gradients = fit_gradients(session.protected.parameters(), {spec.name for spec in switch.tensors})
+            names = {spec.name for spec in switch.tensors}
+            gradients = fit_gradients(session.protected.parameters(), names, content["shardings"])
             landing = ReceiveBuffers(gradients[spec.name] for spec in switch.tensors)
             token = session.identity.token
             self._received = receive(

@@ -99,7 +99,11 @@ class StateExchange:
             cursor,
             final_barriers,
             tensors=self._tensors_to_offer(tensors, waits=waits),
-            extra={"gradients": self._recorder.gradients.reused, "replica": checked},
+            extra={
+                "gradients": self._recorder.gradients.reused,
+                "shardings": self._recorder.gradients.shardings(session.protected.parameters()),
+                "replica": checked,
+            },
             lineage=lineage.digest,
         )
         key = f"{session.generation_number}/{lineage.digest}"
@@ -186,7 +190,9 @@ class StateExchange:
         tls = None if self._tls is None else self._tls.client()
         manifest = fetch_manifest(first, token, key, limit_s, tls=tls, cancelled=session.copying)
         session.dispatch(CopyStarted())
-        gradients = fit_gradients(session.protected.parameters(), {one.name for one in manifest.tensors})
+        names = {spec.name for spec in manifest.tensors}
+        shardings = serialization.from_bytes(manifest.values)["shardings"]
+        gradients = fit_gradients(session.protected.parameters(), names, shardings)
         waiting = device_transfer.announced(session, sources)
         result = copy_in_place(
             session, self._faults, list(addresses.values()), key, manifest, tls, own, gradients, waiting

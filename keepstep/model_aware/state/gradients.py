@@ -9,11 +9,11 @@ from __future__ import annotations
 import weakref
 from collections.abc import Collection, Mapping, Sequence
 
-import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from keepstep.errors import ProtectionError
+from keepstep.worker.mirror.shard.distribution import Sharding, UnusualGradients, has_sharding, zero_gradient
 from keepstep.worker.tensors.device_budget import budgeted_copy
 from keepstep.worker.tensors.tensors import in_memory_order, local_part
 
@@ -33,15 +33,22 @@ def gradients_of(parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
     }
 
 
-def fit_gradients(parameters: Mapping[str, Tensor], names: Collection[str]) -> dict[str, Tensor]:
-    """Allocate the gradients in `names` (from a replica's `gradients_of`), drop the rest, and return the
-    former.
+def fit_gradients(
+    parameters: Mapping[str, Tensor], names: Collection[str], shardings: Mapping[str, Sharding]
+) -> dict[str, Tensor]:
+    """Allocate the gradients in `names`, drop the rest, and return the former.
+
+    Args:
+        names: From the source's `gradients_of`.
+        shardings: From the source's `GradientSnapshot.shardings`.
     """
     for name, parameter in parameters.items():
+        gradient = parameter.grad
+        sharding = shardings.get(name)
         if name + SUFFIX not in names:
             parameter.grad = None
-        elif parameter.grad is None or parameter.grad.is_sparse:
-            parameter.grad = torch.zeros_like(parameter)
+        elif gradient is None or gradient.is_sparse or not has_sharding(gradient, parameter, sharding):
+            parameter.grad = zero_gradient(parameter, sharding, parameter.dtype)
     return gradients_of(parameters)
 
 
@@ -73,6 +80,11 @@ class GradientSnapshot:
         self._is_captured = False  # in this step
         self._found: dict[int, weakref.ref[Tensor]] = {}  # by the parameter's position
         self._copies: dict[int, _GradientCopy] = {}
+        self._unusual = UnusualGradients()
+
+    def shardings(self, parameters: Mapping[str, Tensor]) -> dict[str, Sharding]:
+        """Return what `fit_gradients` needs to know about the present gradients, besides their names."""
+        return self._unusual.find(parameters)
 
     def save_snapshot(self, parameters: Sequence[Tensor]) -> None:
         """Record the gradients at the start of a step."""

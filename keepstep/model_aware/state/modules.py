@@ -18,6 +18,7 @@ from keepstep.errors import UsageError
 from keepstep.model_aware.state.containers import copy_state
 from keepstep.model_aware.state.modes import extra_states
 from keepstep.model_aware.state.optimizers import group_values, load_group, optimizer_parts
+from keepstep.worker.mirror.shard.distribution import is_distributed_like, sharding_of, zero_gradient
 from keepstep.worker.tensors.tensors import local_part
 
 
@@ -85,15 +86,18 @@ def _parameters(optimizer: Optimizer) -> list[Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
-def _parameter_state(parameter: Tensor) -> tuple[Tensor, bool, Any]:
+def _parameter_state(parameter: Tensor) -> tuple[Any, ...]:
+    """Return the local values, `requires_grad`, the gradient, and its sharding if that is not the parameter's."""
     gradient: Any = parameter.grad
+    unusual = []
     if gradient is not None:
+        unusual = [] if is_distributed_like(gradient, parameter) else [sharding_of(gradient)]
         gradient = (gradient._indices(), gradient._values()) if gradient.is_sparse else local_part(gradient)
-    return local_part(parameter), parameter.requires_grad, gradient
+    return local_part(parameter), parameter.requires_grad, gradient, *unusual
 
 
-def _load_parameter(owner: object, parameter: Tensor, state: tuple[Tensor, bool, Any]) -> None:
-    value, requires_grad, gradient = state
+def _load_parameter(owner: object, parameter: Tensor, state: tuple[Any, ...]) -> None:
+    value, requires_grad, gradient, *unusual = state
     if _restored(parameter, value) is not parameter:
         raise _mismatch(owner)
     parameter.requires_grad_(requires_grad)
@@ -103,7 +107,8 @@ def _load_parameter(owner: object, parameter: Tensor, state: tuple[Tensor, bool,
         indices, entries = copy_state(gradient)
         parameter.grad = torch.sparse_coo_tensor(indices, entries, parameter.shape, check_invariants=True)
     else:
-        parameter.grad = _restored(torch.empty_like(parameter), gradient)
+        sharding = unusual[0] if unusual else None
+        parameter.grad = _restored(zero_gradient(parameter, sharding, parameter.dtype), gradient)
 
 
 def _restored(current: Any, saved: Any) -> Any:

@@ -216,6 +216,7 @@ class Capturer:
             "volatile": sorted(served_state.retention.volatile),
             "needed": sorted(served_state.gradients.needed),
             "carried": sorted(served_state.gradients.carried),
+            "shardings": served_state.gradients.shardings,
             "replicas": self._peers.export().decode(),
         }
 
@@ -226,6 +227,7 @@ class Capturer:
         served_state.retention.volatile.update(facts["volatile"])
         served_state.gradients.needed.update(facts["needed"])
         served_state.gradients.carried.update(facts["carried"])
+        served_state.gradients.shardings = facts.get("shardings")
         self.layout = self._opaque = None
 
     def compare(self) -> bool:

@@ -44,19 +44,19 @@ class GroupPlan:
         parts = []
         for position, piece in enumerate(pieces):
             gradient = gradients[piece.name]
-            elements = len(range(gradient.numel())[piece.start : piece.stop])
+            elements = piece.stop - piece.start
             if elements != gradient.numel():
-                self._cuts.append(_Cut(position, min(piece.start, gradient.numel()), elements))
+                self._cuts.append(_Cut(position, piece.start, elements))
             # The format needs no elements, and flattening could copy them.
             parts.append(
                 TensorPart((piece.name, "", ""), piece.start, gradient.as_strided((elements,), (0,)))
             )
-        self._format = EntryFormat.of(parts)
+        self.format = EntryFormat.of(parts)
 
     def entry(self, gradients: Mapping[str, Tensor]) -> EntryTensors:
         """Return the group's share of gradients that have the planned properties."""
         values = list(map(gradients.__getitem__, self.names))
-        entry_format = self._format
+        entry_format = self.format
         if not all(map(Tensor.is_contiguous, values)):
             values = list(map(flat, values))
             devices = {tensor.device for tensor in values}  # a copy is on the host if the GPU has no room
@@ -85,7 +85,11 @@ class GradientEntries:
             names,
             _properties(map(gradients.__getitem__, names)),
         ):
-            pieces = [piece for piece in self._layout.groups[group] if piece.name in gradients]
+            pieces = [
+                self._layout.scaled(piece, gradients[piece.name].numel())
+                for piece in self._layout.groups[group]
+                if piece.name in gradients
+            ]
             plan = self._plans[group] = GroupPlan(pieces, gradients)
         return plan
 

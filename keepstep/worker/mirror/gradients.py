@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from keepstep.worker.mirror.gradient_comparison import SentGroup, verified_factors
-from keepstep.worker.mirror.gradient_entries import GradientEntries
+from keepstep.worker.mirror.gradient_entries import GradientEntries, GroupPlan
 from keepstep.worker.mirror.layout import MirrorLayout
 from keepstep.worker.mirror.shard.shard import Shard, dense_gradients
 from keepstep.worker.mirror.transport.entries import EntryFormat, EntryTensors
@@ -90,6 +90,9 @@ class GradientLog:
 
     Args:
         guarded: Runs a function and handles its errors, which must not reach backward.
+
+    Attributes:
+        plans: By group, how the last `finish` has cut its gradients into entries.
     """
 
     def __init__(
@@ -99,6 +102,7 @@ class GradientLog:
         self._uplink = uplink
         self._guarded = guarded
         self._entries = GradientEntries(layout)
+        self.plans: Mapping[int, GroupPlan] = {}
         self._trained = sorted(layout.trained)
         self._groups_of = {name: sorted(layout.groups_of([name])) for name in self._trained}
         self._hooks = _Hooks({}, self._accumulated)
@@ -150,7 +154,8 @@ class GradientLog:
 
     def finish(self, gradients: Mapping[str, Tensor]) -> FinishedGradients:
         """Stop sending, and compare what was sent with the gradients that the update will get."""
-        final = {group: plan.entry(gradients) for group, plan in self._entries.plans(gradients).items()}
+        self.plans = self._entries.plans(gradients)
+        final = {group: plan.entry(gradients) for group, plan in self.plans.items()}
         sent = self._sent
         self.pause()
         self._note_calls(gradients)

@@ -55,6 +55,7 @@ class MirrorLayout:
             }
             self.groups += _divide(alike, whole, SLOTS * _count(alike, SLOTS * _ROLLING_BYTES))
         self.groups += _divide(others, whole, _count(others, _CONSTANT_BYTES))
+        self._elements = {name: tensor.numel() for name, tensor in contents.tensors.items()}
         self._groups_of: dict[str, list[int]] = {name: [] for name in contents.tensors}
         for number, group in enumerate(self.groups):
             for piece in group:
@@ -65,14 +66,19 @@ class MirrorLayout:
         """Return the groups that hold pieces of these tensors. Other names are ignored."""
         return set(chain.from_iterable(map(self._groups_of.get, names, repeat(()))))
 
-    def share(self, group: int, contents: ShardContents, sizes: Mapping[str, int]) -> int:
+    def scaled(self, piece: ElementRange, size: int) -> ElementRange:
+        """Return the part of `size` units that goes with a piece of a tensor.
+
+        A gradient is cut in this way, because it has another size than its parameter if it has other placements.
+        """
+        if not (elements := self._elements[piece.name]):
+            return ElementRange(piece.name, 0, size)
+        return ElementRange(piece.name, piece.start * size // elements, piece.stop * size // elements)
+
+    def share(self, group: int, sizes: Mapping[str, int]) -> int:
         """Return a group's share of `sizes`, which are given per tensor."""
-        return sum(
-            sizes.get(piece.name, 0)
-            * (piece.stop - piece.start)
-            // max(1, contents.tensors[piece.name].numel())
-            for piece in self.groups[group]
-        )
+        parts = (self.scaled(piece, sizes.get(piece.name, 0)) for piece in self.groups[group])
+        return sum(part.stop - part.start for part in parts)
 
     def base_parts(self, group: int, contents: ShardContents) -> Iterator[TensorPart]:
         """Yield a group's share of parameters and optimizer state."""

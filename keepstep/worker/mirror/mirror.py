@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -23,7 +24,9 @@ from keepstep.worker.mirror.layout import MirrorLayout
 from keepstep.worker.mirror.log import RebuildPlanLog
 from keepstep.worker.mirror.observer import ReplayObserver, StepCheck
 from keepstep.worker.mirror.rebuild import Rebuilt
+from keepstep.worker.mirror.rebuild_check import RebuildCheck, check_separate_memory
 from keepstep.worker.mirror.rebuild_plans import RebuildPlan, read_index
+from keepstep.worker.mirror.shard.distribution import Sharding, UnusualGradients
 from keepstep.worker.mirror.shard.shard import Codec, Shard, ShardContents, UnsupportedStateError
 from keepstep.worker.mirror.shard.structure import PendingDescription
 from keepstep.worker.mirror.survey import ShardSurvey, ShardSurveyor
@@ -115,6 +118,7 @@ class ShardMirror:
         self._rebuilt: Rebuilt | None = None
         self._layout: MirrorLayout | None = None
         self._gradients: GradientLog | None = None
+        self._check: RebuildCheck | None = None
         self._log: RebuildPlanLog | None = None
         self._retired: list[GradientLog] = []
         self._hooked: list[dict[Any, Any]] = []
@@ -122,6 +126,8 @@ class ShardMirror:
         self._written: set[int] = set()  # groups that the script changed before the last logged update
         self._resent: set[int] = set()  # groups that have needed a base outside of their turn
         self._deferred: set[int] = set()  # those that need a base before the next logged update
+        self._unusual = UnusualGradients()
+        self._shardings: dict[str, Sharding] = {}  # of the unusual gradients in the last logged update
         self._estimate = sizing.Estimate(0, 0, 0)
         self._estimated_for: object = None
         self._attached = AttachmentCost()
@@ -258,8 +264,8 @@ class ShardMirror:
         shard = self._shard()
         survey = self._surveyor.survey(shard)
         check = self._end_update(survey, followed=followed)
-        description = survey.describe(shard)
         layout = self._prepare(shard, survey, at_barrier=False)
+        description = self._describe(shard, survey)
         late_check = check if check is not None and self._can_check_later(check, description) else None
         wrong = [] if check is None or late_check is not None else self._conclude(check)
         self._update_estimate(shard, survey)
@@ -418,6 +424,15 @@ class ShardMirror:
         log.working = RebuildPlan(lineage, layout.digest)
         return set(range(len(layout.groups)))
 
+    def _describe(self, shard: Shard, survey: ShardSurvey) -> PendingDescription:
+        """Describe the shard. Raises UnsupportedStateError if a rebuild could not recreate it from that."""
+        assert self._check is not None
+        if self._resumes_script and not survey.was_described:
+            check_separate_memory(survey.contents)
+        description = survey.describe(shard)
+        self._check.check_state(shard, survey, description)
+        return description
+
     def _send_state(self, log: RebuildPlanLog, description: PendingDescription) -> None:
         expected = self._observer.expected
         state = (description.read(), expected, self._extra)
@@ -458,6 +473,7 @@ class ShardMirror:
         else:
             assert self._gradients is not None
             names = list(chain.from_iterable(prediction.gradients.values()))
+            shardings: dict[str, Sharding] = {}  # an update with unusual gradients is never predicted
             if (
                 self._resumes_script
                 and optimizer is not None
@@ -465,8 +481,16 @@ class ShardMirror:
             ):
                 names = list(shard.names.values()) if owner is None else shard.stepping(owner)
                 names = [*names, *chain.from_iterable(map(shard.stepping, members))]
+                shardings = self._unusual.find(
+                    dict(zip(names, map(shard.tensors.__getitem__, names), strict=True))
+                )
+            if shardings != self._shardings:
+                self._shardings = shardings
+                self._update_estimate(shard, survey)
             gradients = shard.gradients(names)
             finished = self._gradients.finish(gradients)
+            assert self._check is not None
+            self._check.check_gradients(shard, self._gradients.plans.values(), shardings)
             changed = observer.changes(current)
             is_new = log.working is None or log.working.layout != layout.digest
             if is_new:
@@ -479,7 +503,7 @@ class ShardMirror:
             is_restructured = self._resumes_script and not survey.was_described
             if is_new or changed or stale or is_restructured:
                 log.send_bases(layout, survey, self._start(log) if is_new else stale)
-                self._send_state(log, survey.describe(shard))
+                self._send_state(log, self._describe(shard, survey))
             if is_new and not self._resumes_script and log.working is not None:
                 log.offer(log.working)
             if deferred:
@@ -488,7 +512,7 @@ class ShardMirror:
             pending = log.send_update(
                 lineage,
                 finished,
-                self._codec.encode((list(prediction.settings.items()), extra)),
+                self._codec.encode((list(prediction.settings.items()), extra, shardings)),
                 replayable=(prediction.complete and not self._is_wrapped) or not self._resumes_script,
                 attachments=attachments,
             )
@@ -554,6 +578,7 @@ class ShardMirror:
                 self._gradients.close()
             self._layout, self._resent, self._deferred = MirrorLayout(shard, survey.contents), set(), set()
             self._gradients = GradientLog(self._layout, self._uplink, self._guarded)
+            self._check = RebuildCheck(self._layout, self._codec)
             self._update_estimate(shard, survey)
         assert self._lineage is not None
         assert self._gradients is not None
@@ -574,17 +599,18 @@ class ShardMirror:
         layout, unreplayable = self._layout, self._observer.findings.unreplayable
         assert layout is not None
         contents, sizes = survey.contents, survey.sizes
-        if (
-            inputs := (layout, sum(sizes.values()), len(self._resent), len(unreplayable))
-        ) == self._estimated_for:
+        inputs = (layout, sum(sizes.values()), len(self._resent), len(unreplayable), self._shardings)
+        if inputs == self._estimated_for:
             return
         unlogged = _parameters(shard, () if self._resumes_script else unreplayable)
+        gradient_sizes = {name: contents.tensors[name].nbytes for name in layout.trained - unlogged}
+        for name in gradient_sizes.keys() & self._shardings.keys():
+            shape, _ = self._shardings[name]
+            gradient_sizes[name] = math.prod(shape) * contents.tensors[name].itemsize
         groups = [
             sizing.GroupSize(
-                layout.share(group, contents, sizes),
-                layout.share(
-                    group, contents, {n: contents.tensors[n].nbytes for n in layout.trained - unlogged}
-                ),
+                layout.share(group, sizes),
+                layout.share(group, gradient_sizes),
                 group in self._resent,
             )
             for group in range(len(layout.groups))

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.distributed.tensor import DTensor
 
 from keepstep.core.types import Lineage
 from keepstep.errors import KeepstepError
@@ -18,6 +17,7 @@ from keepstep.worker.mirror.fingerprints import Fingerprints, fingerprints_of
 from keepstep.worker.mirror.rebuild_plans import Findings, LoggedUpdate, RebuildPlan, read_index
 from keepstep.worker.mirror.replay import apply_update, is_elementwise
 from keepstep.worker.mirror.shard import structure
+from keepstep.worker.mirror.shard.distribution import Sharding, as_gradient, empty_part, part_shape
 from keepstep.worker.mirror.shard.shard import Codec, Shard, ShardContents, local
 from keepstep.worker.mirror.transport import entries
 from keepstep.worker.mirror.transport.client import MirrorError, MirrorReader
@@ -174,7 +174,7 @@ class _Replay:
         described, expected, extra = self._enter(step, key)
         if last is not None and before_update:
             # This comes before the comparison, because it overwrites memory that the optimizer has seen.
-            self._set_gradients(self._gradients(last))
+            self._set_gradients(last)
         if different := _first_difference(contents, expected, self._codec):
             raise RebuildError(f"the replay does not reproduce the checksum of {different} at step {step}")
         digest, inexact, result = fingerprints.digest(expected), "", None
@@ -225,7 +225,10 @@ class _Replay:
             raise RebuildError(
                 f"the update of step {update.step} can be applied only by the script's optimizer"
             )
-        gradients, steps = self._gradients(update), self._value(update.settings)[0]
+        gradients = self._gradients(
+            update, shardings={}
+        )  # an update with unusual gradients is not replayable
+        steps = self._value(update.settings)[0]
         for owner, settings in steps:
             own = {name: gradients[name] for name in self._shard.parameters[owner] if name in gradients}
             apply_update(self._shard, owner, self._contents, self._codec.decode(settings), own)
@@ -246,7 +249,7 @@ class _Replay:
                     if is_dense and value.untyped_storage().data_ptr() == address:
                         state[key] = value.clone()
 
-    def _gradients(self, update: LoggedUpdate) -> dict[str, Tensor]:
+    def _gradients(self, update: LoggedUpdate, shardings: Mapping[str, Sharding]) -> dict[str, Tensor]:
         """Return an update's gradients. The elements of a group whose base is newer are zeros."""
         gradients: dict[str, Tensor] = {}
         filled: dict[str, int] = {}  # the number of leading elements that are set
@@ -258,7 +261,7 @@ class _Replay:
             for part in entries.parse(entry):
                 name = part.address[0]
                 if name not in gradients:
-                    gradients[name] = self._empty_gradient(name, part.values.dtype)
+                    gradients[name] = self._empty_gradient(name, shardings.get(name), part.values.dtype)
                     filled[name] = 0
                 _clear(gradients[name], filled[name], part.start)
                 _write(gradients[name], part.start, part.values, factor)
@@ -269,19 +272,26 @@ class _Replay:
             _clear(gradient, filled[name], gradient.numel())
         return gradients
 
-    def _empty_gradient(self, name: str, dtype: torch.dtype) -> Tensor:
+    def _empty_gradient(self, name: str, sharding: Sharding | None, dtype: torch.dtype) -> Tensor:
+        parameter = self._contents.tensors[name]
         buffer = self._gradient_buffers.get(name)
-        if buffer is not None and buffer.dtype == dtype:
+        if buffer is not None and (buffer.dtype, list(buffer.shape)) == (
+            dtype,
+            part_shape(parameter, sharding),
+        ):
             return buffer
-        return torch.empty_like(self._contents.tensors[name], dtype=dtype)
+        return empty_part(parameter, sharding, dtype)
 
-    def _set_gradients(self, gradients: dict[str, Tensor]) -> None:
+    def _set_gradients(self, update: LoggedUpdate) -> None:
+        # The checkpoints of releases up to 0.6.0 have no shardings.
+        _, _, *recorded = self._value(update.settings)
+        shardings = recorded[0] if recorded else {}
+        parts = self._gradients(update, shardings)
         for name in self._shard.names.values():
-            parameter, gradient = self._shard.tensors[name], gradients.get(name)
-            if gradient is not None and isinstance(parameter, DTensor):
-                parameter.grad = structure.distributed_like(parameter, gradient)
-            else:
-                parameter.grad = gradient
+            parameter = self._shard.tensors[name]
+            parameter.grad = (
+                as_gradient(parts[name], parameter, shardings.get(name)) if name in parts else None
+            )
 
     def _value(self, key: str) -> Any:
         data = self._reader.read(key)
@@ -301,11 +311,12 @@ def _reusable_gradients(shard: Shard, contents: ShardContents) -> dict[str, Tens
         gradient = shard.gradient(name) if tensor.is_cuda else None
         if gradient is None or not gradient.untyped_storage().nbytes():
             continue
-        if (gradient.shape, gradient.stride(), gradient.device) == (
-            tensor.shape,
-            tensor.stride(),
-            tensor.device,
-        ):
+        is_like_new = (
+            gradient.stride() == tensor.stride()
+            if gradient.shape == tensor.shape
+            else gradient.is_contiguous()
+        )
+        if is_like_new and gradient.device == tensor.device:
             by_address[gradient.data_ptr()] = (name, gradient)
     return dict(by_address.values())
 

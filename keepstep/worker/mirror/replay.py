@@ -68,7 +68,7 @@ def why_not_replayable(shard: Shard, owner: str) -> str | None:
     if not set(map(_LAYOUT, gradients.values())) <= {torch.strided}:
         return "has sparse gradients"
     if not _have_same_placements(list(gradients.values()), list(map(shard.tensors.__getitem__, gradients))):
-        return "has gradients that are reduced during its update"
+        return "has gradients with other placements than their parameters"
     return None
 
 

@@ -89,3 +89,11 @@ def test_ranks_save_the_previous_step_if_the_dead_ranks_update_is_not_in_its_mir
     first = run(tmp_path / "0", tmp_path / "saved", script, ranks=2, faults=["rank=1,step=8,at=update"])
     second = run(tmp_path / "1", tmp_path / "saved", script, ranks=2)
     assert_continues(jobs.reference(references, script, 2).reports, [first.reports, second.reports], [0, 8])
+
+
+def test_kept_gradients_resume_with_their_own_placements(tmp_path, references):
+    """The checkpoint is made from the mirrors."""
+    script = (str(jobs.SCRIPT.with_name("sharded.py")), "llama", "--keep-gradients", "--until", "10")
+    first = run(tmp_path / "0", tmp_path / "saved", script, ranks=2, faults=["rank=1,step=8,at=update"])
+    second = run(tmp_path / "1", tmp_path / "saved", script, ranks=2)
+    assert_continues(jobs.reference(references, script, 2).reports, [first.reports, second.reports], [0, 8])

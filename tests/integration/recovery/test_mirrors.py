@@ -139,6 +139,12 @@ class TestTensorParallel(MirroredJob):
     scenarios = at("update")
 
 
+class TestGradientsWithOtherPlacements(MirroredJob):
+    flags = ("llama", "--keep-gradients")
+    steps, symmetric, repeats_step = 12, False, True
+    scenarios = at("backward", "update")
+
+
 class TestPipeline(MirroredJob):
     """No other stage can tell what the lost one added to its own total after the update."""
 

@@ -14,7 +14,12 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Replicate
-from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
+from torch.distributed.tensor.parallel import (
+    ColwiseParallel,
+    RowwiseParallel,
+    SequenceParallel,
+    parallelize_module,
+)
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 from torch.utils.data.distributed import DistributedSampler
@@ -57,7 +62,7 @@ def local(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def parallelize(net: Net, layout: str, run: keepstep.Run) -> nn.Module:
-    if layout in ("fsdp", "tp"):
+    if layout in ("fsdp", "tp", "llama"):
         mesh = init_device_mesh(run.device.type, (run.world_size,))
     if layout == "fsdp":
         for module in (*net.blocks, net):
@@ -65,6 +70,14 @@ def parallelize(net: Net, layout: str, run: keepstep.Run) -> nn.Module:
     elif layout == "tp":
         for block in net.blocks:
             parallelize_module(block.linear, mesh, ColwiseParallel(output_layouts=Replicate()))
+    elif layout == "llama":  # the embedding's gradient is replicated, and the norm's are partial
+        net.table = nn.Embedding(65, WIDTH, device=run.device)
+        net.head = nn.Sequential(nn.LayerNorm(WIDTH, device=run.device), net.head)
+        plan = {
+            "table": RowwiseParallel(input_layouts=Replicate()),
+            "head.0": SequenceParallel(sequence_dim=0, use_local_output=True),
+        }
+        parallelize_module(net, mesh, plan)
     elif layout == "experts":
         net.blocks[0] = Experts(run.rank)
     elif layout in ("zero", "ddp"):
@@ -84,6 +97,10 @@ def make_optimizer(model: nn.Module, arguments: argparse.Namespace) -> torch.opt
         for one in trained:
             one.requires_grad_(one.ndim == 2)
         return torch.optim.Muon([one for one in trained if one.requires_grad], lr=1e-2, ns_steps=1)
+    if arguments.layout == "llama":
+        return torch.optim.AdamW(
+            trained, lr=1e-3, foreach=False
+        )  # one kernel cannot mix DTensors with others
     return torch.optim.AdamW(trained, lr=1e-3, fused=arguments.layout == "fsdp")
 
 
@@ -101,7 +118,9 @@ def halved(model: nn.Module) -> Iterator[None]:
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
-    parser.add_argument("layout", choices=["fsdp", "zero", "tp", "pipeline", "experts", "single", "ddp"])
+    parser.add_argument(
+        "layout", choices=["fsdp", "zero", "tp", "llama", "pipeline", "experts", "single", "ddp"]
+    )
     parser.add_argument("--until", type=int, required=True)
     parser.add_argument("--backend")
     parser.add_argument("--symmetric", action="store_true")
@@ -144,7 +163,7 @@ def main() -> None:
     own = {"losses": 0.0}
     if arguments.per_rank:
         run.protect(per_rank={"own": own})
-    shares = (1, 0) if layout in ("tp", "pipeline") else (run.world_size, run.rank)
+    shares = (1, 0) if layout in ("tp", "llama", "pipeline") else (run.world_size, run.rank)
     torch.manual_seed(100 + shares[1])
     data = Samples(96, WIDTH, augment=True)
     loader = DataLoader(data, 4, sampler=DistributedSampler(data, *shares))

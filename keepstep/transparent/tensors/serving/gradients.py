@@ -25,10 +25,12 @@ from torch.distributed.tensor import DTensor
 from torch.utils import _foreach_utils
 from torch.utils._pytree import tree_leaves
 
+from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors.serving import retention
 from keepstep.transparent.tensors.storages import memory, readings
 from keepstep.transparent.tensors.storages.layout import distribute, has_storage, placement_of
 from keepstep.transparent.tensors.storages.memory import Geometry
+from keepstep.worker.mirror.shard.distribution import Sharding, UnusualGradients, has_sharding, zero_gradient
 from keepstep.worker.process import native
 from keepstep.worker.process.columns import are_present, assign, column, where
 from keepstep.worker.tensors.checksums import as_bytes
@@ -242,11 +244,15 @@ class Gradients:
         needed: Names of the gradients that the script uses after an update. They are always copied.
         carried: Names of those that it uses after another optimizer's update. They may not be reduced yet, so
             they go into the snapshot.
+        shardings: Of those that were not distributed like their parameters, at the last commit point. None after the
+            restore of a checkpoint of a release up to 0.6.0, which does not say.
     """
 
     def __init__(self, lock: threading.RLock, on_copied: Callable[[], None]) -> None:
         self.needed: set[str] = set()
         self.carried: set[str] = set()
+        self.shardings: Mapping[str, Sharding] | None = {}
+        self._unusual = UnusualGradients()
         self._misused: list[str] = []
         self.storage_keys: set[int] = set()  # during a capture, the `_cdata` of their storages
         self._lock = lock
@@ -268,6 +274,7 @@ class Gradients:
     def before_capture(self, parameters: Mapping[str, Tensor]) -> None:
         """Stop watching, and find the current gradients. A GPU may still be computing them."""
         self._stop_watching()
+        self.shardings = self._unusual.find(parameters)
         found = _GradientColumns.of(parameters)
         self._sparse = {}
         parts = _plain_parts(found.gradients)
@@ -563,6 +570,9 @@ class Gradients:
         """Give each parameter the gradient that it had, and return the bytes of the dense ones.
 
         Gradients that are not in the snapshot get their `logged` values, or else are zeroed.
+
+        Raises:
+            RestoreError: If a gradient has placements that cannot be recreated.
         """
         self._in_snapshot, self._sparse = set(in_snapshot), {}
         logged = logged or {}
@@ -580,12 +590,8 @@ class Gradients:
             elif dtypes[name] == IN_HEAP:
                 if gradient is not None:
                     self._sparse[name] = id(gradient), _version(gradient)
-            elif gradient is None or gradient.is_sparse or str(gradient.dtype) != dtypes[name]:
-                gradient = logged.get(name)
-                if gradient is None:
-                    gradient = torch.zeros_like(
-                        parameter, dtype=dtype_named(dtypes[name]), requires_grad=False
-                    )
+            elif gradient is None or not self._can_keep(name, parameter, gradient, dtypes[name]):
+                gradient = logged[name] if name in logged else self._zeros(name, parameter, dtypes[name])
             elif name in logged:
                 local_part(gradient).copy_(local_tensor(logged[name]))
             else:
@@ -594,6 +600,18 @@ class Gradients:
             if gradient is not None and (dense := _dense(gradient)) is not None:
                 found[name] = as_bytes(dense.detach())
         return found
+
+    def _can_keep(self, name: str, parameter: Tensor, gradient: Tensor, dtype: str) -> bool:
+        """Return whether the warm-up's gradient is like the lost rank's, apart from its values."""
+        if gradient.is_sparse or str(gradient.dtype) != dtype:
+            return False
+        return self.shardings is None or has_sharding(gradient, parameter, self.shardings.get(name))
+
+    def _zeros(self, name: str, parameter: Tensor, dtype: str) -> Tensor:
+        try:
+            return zero_gradient(parameter, (self.shardings or {}).get(name), dtype_named(dtype))
+        except ValueError as error:
+            raise RestoreError(f"the gradient of {name} cannot be recreated: {error}") from error
 
 
 def _copy(gradient: Tensor) -> Tensor | None:

@@ -12,8 +12,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, UntypedStorage
-from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
-from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
+from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from keepstep.transparent.problems import RestoreError
@@ -23,6 +22,7 @@ from keepstep.transparent.tensors.optim.optimizers import family_of, wrapped_nam
 from keepstep.transparent.tensors.storages.memory import Geometry, allocate, fits, view_of
 from keepstep.transparent.tensors.storages.readings import Reading, Selection
 from keepstep.transparent.tensors.storages.trees import Copier, StateCopy, tensors_in
+from keepstep.worker.mirror.shard.distribution import distributed
 from keepstep.worker.tensors.guard import TensorGuard
 from keepstep.worker.tensors.tensors import local_tensor
 from keepstep.worker.tensors.version_counters import own_versions
@@ -264,19 +264,14 @@ def distribute(local: Tensor, placement: Any, parameters: Sequence[Tensor]) -> T
     if placement is None:
         return local
     shape, stride, names = placement
-    distributed = [
-        one for one in parameters if isinstance(one, DTensor) and len(one.placements) == len(names)
-    ]
-    if not distributed:
+    candidates = [one for one in parameters if isinstance(one, DTensor) and len(one.placements) == len(names)]
+    if not candidates:
         raise RestoreError("the replica's optimizer holds a DTensor on a mesh that no parameter uses")
-    like = next((one for one in distributed if one.shape == shape), distributed[0])
-    options = (Replicate(), Partial(), *map(Shard, range(len(shape))), *like.placements)
-    known = {repr(option): option for option in options}
-    if not known.keys() >= set(names):
-        raise RestoreError(f"the replica's optimizer holds a DTensor with the placements {names}")
-    meta = TensorMeta(torch.Size(shape), tuple(stride), local.dtype)
-    spec = DTensorSpec(like.device_mesh, tuple(known[name] for name in names), tensor_meta=meta)
-    return DTensor(local, spec, requires_grad=False)
+    like = next((one for one in candidates if one.shape == shape), candidates[0])
+    try:
+        return distributed(local, (names, shape), like, stride)
+    except ValueError:
+        raise RestoreError(f"the replica's optimizer holds a DTensor with the placements {names}") from None
 
 
 class Binder:

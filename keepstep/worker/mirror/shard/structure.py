@@ -12,10 +12,15 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from keepstep.worker.mirror.host_copies import HostCopy
-from keepstep.worker.mirror.shard.distribution import Distribution, distributed, distribution_of
+from keepstep.worker.mirror.shard.distribution import (
+    Distribution,
+    distributed,
+    distributed_like,
+    distribution_of,
+)
 from keepstep.worker.mirror.shard.shard import Address, Shard, ShardContents, is_bulk, is_simple, local
 from keepstep.worker.mirror.shard.subclasses import flattened, unflatten
-from keepstep.worker.tensors.tensors import dtype_named
+from keepstep.worker.tensors.tensors import dtype_named, in_memory_order
 
 Description = tuple[Any, ...]
 
@@ -32,6 +37,12 @@ class PendingDescription:
     copies: list[HostCopy]
     is_immutable: bool
 
+    @property
+    def structure(self) -> object:
+        """A value that stays equal while only scalars and other plain values change."""
+        state_layout, _, unusual, *_ = self.head
+        return state_layout, unusual
+
     def read(self) -> Description:
         """Return the description, for `expand`."""
         return (*self.head, *(copy.read() for copy in self.copies))
@@ -46,6 +57,7 @@ class Describer:
     def __init__(self, shard: Shard, contents: ShardContents) -> None:
         rows: list[list[Any]] = []
         values, unusual = [], []
+        strides = {}  # by row
         scalars: dict[tuple[torch.dtype, torch.device], dict[int, Tensor]] = defaultdict(dict)  # by row
         for name, states in contents.states.items():
             parameter = shard.tensors[name]
@@ -57,6 +69,8 @@ class Describer:
                     row = [name, owner, key]
                     if is_bulk(value):
                         row += [str(value.dtype), value.is_cpu, *value.shape]
+                        if value.is_contiguous() or in_memory_order(value).is_contiguous():
+                            strides[len(rows)] = value.stride()
                     elif isinstance(value, Tensor):
                         scalars[value.dtype, value.device][len(rows)] = value
                     else:
@@ -71,6 +85,7 @@ class Describer:
                 for owner, names in shard.parameters.items()
             },
             "state": rows,
+            "strides": strides,
             "stacks": [
                 {"rows": list(by_row), "device": device.type} for (_, device), by_row in scalars.items()
             ],
@@ -134,9 +149,11 @@ def conform(contents: ShardContents, described: dict[str, Any]) -> None:
     if missing := sorted(described["attributes"].keys() - contents.attributes.keys()):
         raise ValueError(f"this worker has no optimizer {missing[0]}")
     states: dict[str, dict[str, dict[str, Any]]] = {name: {} for name in contents.tensors}
-    for name, owner, key, *form in described["state"]:
+    strides = described.get("strides", {})  # the checkpoints of releases up to 0.6.0 have none
+    for number, (name, owner, key, *form) in enumerate(described["state"]):
         current = contents.states[name].get(owner, {}).get(key)
-        value = form[0] if len(form) == 1 else _fitted(current, contents.tensors[name], *form)
+        stride = strides.get(str(number))
+        value = form[0] if len(form) == 1 else _fitted(current, contents.tensors[name], stride, *form)
         states[name].setdefault(owner, {})[key] = value
     contents.states = states
     contents.attributes.update(described["attributes"])
@@ -168,16 +185,23 @@ def install(shard: Shard, contents: ShardContents, described: dict[str, Any]) ->
             unflatten(state, parameter)
 
 
-def _fitted(current: Any, parameter: Tensor, dtype_name: str, on_host: bool, *shape: int) -> Tensor:
-    dtype, device = dtype_named(dtype_name), torch.device("cpu") if on_host else parameter.device
-    if isinstance(current, Tensor) and (current.shape, current.dtype, current.device) == (
+def _fitted(
+    current: Any, parameter: Tensor, stride: list[int] | None, dtype_name: str, on_host: bool, *shape: int
+) -> Tensor:
+    dtype = dtype_named(dtype_name)
+    device = torch.device("cpu") if on_host and not parameter.is_meta else parameter.device
+    fits = isinstance(current, Tensor) and (current.shape, current.dtype, current.device) == (
         shape,
         dtype,
         device,
-    ):
+    )
+    if fits and stride in (None, list(current.stride())):
         return current
-    like = parameter if parameter.shape == shape else torch.empty(shape, device="meta")
-    fitted = torch.zeros_like(like, dtype=dtype, device=device)
+    if stride is None:
+        like = parameter if parameter.shape == shape else torch.empty(shape, device="meta")
+        fitted = torch.zeros_like(like, dtype=dtype, device=device)
+    else:
+        fitted = torch.empty_strided(shape, stride, dtype=dtype, device=device).zero_()
     # A tensor that the script has only reshaped or moved has the same fingerprint, and so gets no new base.
     if isinstance(current, Tensor) and (current.numel(), current.dtype) == (fitted.numel(), dtype):
         fitted.copy_(current.reshape(shape))
@@ -194,17 +218,6 @@ def _installed(current: Any, value: Tensor, parameter: Any, distribution: Distri
     if distribution is not None and distribution == distribution_of(parameter):
         return distributed_like(parameter, value)
     return distributed(value, distribution, parameter)
-
-
-def distributed_like(parameter: DTensor, value: Tensor) -> Tensor:
-    """Return a DTensor with the parameter's distribution and these local values, if possible without a copy."""
-    created: Any = torch.empty_like(parameter, dtype=value.dtype, requires_grad=False)
-    part = local(created)
-    if (part.shape, part.stride(), part.device) == (value.shape, value.stride(), value.device):
-        created._local_tensor = value
-    else:
-        part.copy_(value)
-    return created
 
 
 def _state_layout(tensor: Tensor) -> str:

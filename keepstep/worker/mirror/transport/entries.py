@@ -8,6 +8,7 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -132,15 +133,19 @@ class EntryTensors:
         ]
 
 
+def read_header(data: bytes | memoryview) -> tuple[list[list[Any]], int]:
+    """Return the rows that describe an entry's parts, and the offset of its payload."""
+    offset = _LENGTH.size + _LENGTH.unpack_from(data)[0]
+    return json.loads(bytes(data[_LENGTH.size : offset])), offset
+
+
 def parse(entry: Tensor) -> Iterator[TensorPart]:
     """Yield the parts of an entry, as views of its bytes on the host.
 
     Raises:
         ValueError: If the entry is malformed.
     """
-    head = memory_of(entry)
-    offset = _LENGTH.size + _LENGTH.unpack_from(head)[0]
-    rows = json.loads(bytes(head[_LENGTH.size : offset]))
+    rows, offset = read_header(memory_of(entry))
     for name, owner, key, start, elements, dtype_name in rows:
         dtype = dtype_named(dtype_name)
         size = elements * dtype.itemsize

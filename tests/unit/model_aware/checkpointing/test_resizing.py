@@ -239,3 +239,30 @@ def test_damaged_part_of_a_removed_rank_is_detected(tmp_path):
     flip_bit(tmp_path / "step-5" / "rank-1.state")
     with pytest.raises(DamagedError, match=r"rank-1\.state"):
         load(tmp_path, 1, lambda rank: stage("layer", 0))
+
+
+def save_with_replicated_gradient(folder, value):
+    def train(session):
+        session.recorder.gradients.reused = True
+        weight = session.protected.modules["model"].weight
+        whole = torch.full(weight.shape, value)
+        weight.grad = distribute_tensor(whole, weight.device_mesh, [Replicate()], src_data_rank=None)
+
+    save(folder, 3, lambda rank: sharded(*LAYOUTS[3], trained=True), train)
+
+
+def test_zeroed_gradient_with_other_placements_is_left_to_the_next_backward_pass(tmp_path):
+    save_with_replicated_gradient(tmp_path, 0.0)
+    gradients, _ = load(
+        tmp_path,
+        2,
+        lambda rank: sharded(*LAYOUTS[2], trained=False),
+        lambda protected: protected.modules["model"].weight.grad,
+    )
+    assert gradients == [None, None]
+
+
+def test_accumulated_gradient_with_other_placements_is_not_resharded(tmp_path):
+    save_with_replicated_gradient(tmp_path, 1.0)
+    with pytest.raises(UsageError, match="weight/grad is not sharded like its parameter"):
+        load(tmp_path, 2, lambda rank: sharded(*LAYOUTS[2], trained=False))

@@ -83,4 +83,4 @@ def test_replacement_gets_exactly_the_dense_gradients_of_its_source():
     }
     assert gradients_of(parameters).keys() == {"surplus/grad"}
     wanted = {"missing/grad", "sparse/grad"}
-    assert fit_gradients(parameters, wanted).keys() == wanted
+    assert fit_gradients(parameters, wanted, {}).keys() == wanted

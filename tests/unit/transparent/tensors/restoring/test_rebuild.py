@@ -153,3 +153,43 @@ def test_state_that_is_part_of_a_larger_tensor_is_an_obstacle():
         job.lost.segment()
         job.lost.capture()
         assert "exp_avg is part of a larger tensor" in job.lost.tensors.mirroring.why_not_mirrorable()
+
+
+class KeepsTransposedState(Script):
+    """Its state has other strides than the parameter, like the eigenvectors that Shampoo keeps."""
+
+    def after(self, step):
+        super().after(step)
+        if step == 1:
+            state = self.optimizers[0].state[self.model[0].weight]
+            state["exp_avg"] = state["exp_avg"].t().contiguous().t()
+
+
+def test_state_keeps_its_strides():
+    with mirrored_job(KeepsTransposedState) as job:
+        job.train(5)
+        job.assert_continues(job.replace())
+
+
+def share_counter(first, second, parameter):
+    second["step"] = first["step"]
+
+
+def share_buffer(first, second, parameter):
+    second["exp_avg"], second["exp_avg_sq"] = torch.zeros(2, *parameter.shape)
+
+
+def alias_parameter(first, second, parameter):
+    second["master"] = parameter.detach()
+
+
+@pytest.mark.parametrize("share", [share_counter, share_buffer, alias_parameter])
+def test_state_that_shares_memory_is_reported_while_the_rank_is_healthy(share):
+    with mirrored_job(Script) as job:
+        job.train(2)
+        layer, state = job.lost.script.model[1], job.lost.script.optimizers[0].state
+        share(state[layer.weight], state[layer.bias], layer.bias)
+        with pytest.raises(
+            AssertionError, match=r"failure='unsupported', reason='the state .* shares its memory with"
+        ):
+            job.train(3)
