@@ -18,7 +18,7 @@ from keepstep.core.job.protection.copies import writer_node
 from keepstep.core.job.protection.mirror_locality import advance_locality, note_delay
 from keepstep.core.job.protection.mirror_table import cost_line, mirror_summary
 from keepstep.core.job.protection.placement import NodePicker
-from keepstep.core.job.protection.self_checks import SCRIPT, why_check_fails
+from keepstep.core.job.protection.self_checks import SCRIPT, is_unprotected, why_check_fails
 from keepstep.core.job.protection.shared_mirrors import (
     advance_sharing,
     belongs_on_own_node,
@@ -270,7 +270,10 @@ def _review_replica_set(state: JobState, replicas: Sequence[int]) -> list[int]:
     wanted: set[int] = set()
     if is_in_one_nvlink_domain(state, replicas):
         mirrors.sharing.owners.add(owner)
-        if mirrors.sharing.stage is not SharingStage.GIVEN_UP:
+        # Unless all of them can be restored, the mirror would only slow the job.
+        workers = state.generations[-1].ranks
+        is_usable = not any(is_unprotected(state, workers[rank]) for rank in replicas)
+        if is_usable and mirrors.sharing.stage is not SharingStage.GIVEN_UP:
             wanted.add(owner)
     else:
         mirrors.sharing.owners.discard(owner)

@@ -95,6 +95,11 @@ def unprotected_members(state: JobState) -> Iterator[int]:
             yield worker
 
 
+def is_unprotected(state: JobState, worker: int) -> bool:
+    """Return whether a worker's failed checks rule out its recovery."""
+    return bool(_fatal_reasons(state.protection.self_checks.get(worker, {})))
+
+
 def _fatal_reasons(failing: Mapping[str, str]) -> list[str]:
     """Return the reasons of a worker's failed checks that rule out its recovery."""
     return [reason for check, reason in failing.items() if check != NODE_FILES]
@@ -134,14 +139,8 @@ def count_lost_steps(state: JobState) -> None:
 def why_unrecoverable(state: JobState, gone: Sequence[int]) -> str | None:
     """Return why the death of these members cannot be recovered, or None if it can."""
     found = protection(state)
-    if (
-        found.on
-        or found.tries_recovery
-        or (
-            found.ranks
-            and not any(_fatal_reasons(state.protection.self_checks.get(number, {})) for number in gone)
-        )
-    ):
+    concerns_others = bool(found.ranks) and not any(is_unprotected(state, number) for number in gone)
+    if found.on or found.tries_recovery or concerns_others:
         return None
     return found.reason
 
@@ -167,6 +166,7 @@ def self_check_failed(state: JobState, event: SelfCheckFailed) -> None:
     if known or event.worker not in state.members.workers:
         return
     _note(state, event.worker, event.check, event.reason)
+    state.mirrors.review_sharing(state.member_ranks.get(event.worker))
     if not announced:
         if event.check == SCRIPT:
             state.mirrors.review_all()
@@ -188,6 +188,7 @@ def self_check_passed(state: JobState, event: SelfCheckPassed) -> None:
     if not failing:
         del state.protection.self_checks[event.worker]  # the table is scanned after every event
     _note(state, event.worker, event.check, "")
+    state.mirrors.review_sharing(state.member_ranks.get(event.worker))
     if next(islice(unprotected_members(state), MAX_LOGGED_PASSES, None), None) is not None:
         return
     if event.check == LOOP and why_check_fails(state, LOOP):

@@ -289,6 +289,11 @@ class Mirrors:
         """Have the need for each existing mirror checked again."""
         self.review.update(self.by_rank)
 
+    def review_sharing(self, rank: int | None) -> None:
+        """Have the need for a mirror that `rank` may share checked again."""
+        if rank is not None and self.sharing.owners:
+            self.review.add(rank)
+
     def assigned(self) -> Mapping[int, str]:
         """Map ranks to their mirror nodes. The same object is returned until an assignment changes."""
         if self._assigned is None:

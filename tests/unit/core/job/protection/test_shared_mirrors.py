@@ -8,7 +8,14 @@ import pytest
 
 from keepstep.client.views.status import _local_mirror_lines, _nvlink_lines
 from keepstep.core.actions import Announce, Persist, SaveCheckpoint
-from keepstep.core.events import AgentJoined, MirrorChanged, OverheadMeasured, StateDescribed
+from keepstep.core.events import (
+    AgentJoined,
+    MirrorChanged,
+    OverheadMeasured,
+    SelfCheckFailed,
+    SelfCheckPassed,
+    StateDescribed,
+)
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.job.protection.replica_rules import replicas
 from keepstep.core.overhead import OverheadTimed
@@ -156,6 +163,15 @@ def test_job_that_loses_all_ranks_rolls_back_only_without_the_mirror(redundancy:
         job.die(worker)
     job.advance_time(2)
     assert job.state.lifecycle.restarting == (redundancy == "off")
+
+
+@pytest.mark.parametrize("worker", [0, 2])
+def test_mirror_is_dropped_while_a_replica_is_unprotected(worker: int) -> None:
+    job = GpuJob("abab")
+    job.send(SelfCheckFailed(worker=worker, check="replica", reason="it keeps its logits"))
+    assert job.run(1).announced.mirror_owners == {3: 1}
+    job.send(SelfCheckPassed(worker=worker, check="replica"))
+    assert job.run(1).announced.mirror_owners == {2: 0, 3: 1}
 
 
 def test_mirror_that_no_node_takes_is_reported_and_not_announced() -> None:
