@@ -57,7 +57,7 @@ KUBERNETES ?= build/kubernetes
 WITH_KUBERNETES = PATH="$(abspath $(KUBERNETES))/bin:$$PATH"
 SLURM_TESTS := tests/schedulers/slurm tests/integration/cluster/test_slurm.py tests/integration/cluster/test_srun.py \
 	tests/integration/operations/test_advice.py::test_advice_under_srun
-BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control large_job scaling peers replica_check cuda_path transparent step_cost clocks localise collector sharded dashboard optimizations
+BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control large_job scaling peers replica_check cuda_path transparent step_cost doctor_cost clocks localise collector sharded dashboard optimizations
 
 # tests/support/lanes.py says which tests each lane has. These lanes need only $(VENV), so several of them can share
 # the imports and baseline runs of one pytest session.

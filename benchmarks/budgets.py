@@ -16,7 +16,7 @@ import psutil
 
 PUBLISHED = Path(__file__).with_name("published.json")  # benchmark -> Budget.name -> value
 QUICK_S = 50.0  # time limit of a quick run
-LONGER_QUICK_S = {"step_cost": 150.0}  # it starts ten jobs
+LONGER_QUICK_S = {"step_cost": 150.0, "doctor_cost": 100.0}  # they start ten and six jobs
 FINISH_RATIO = 1.10  # maximum run time with faults, relative to plain DDP without
 FASTER = {"torchft": 4, "torchrun": 20}  # minimum recovery speed-up
 
@@ -114,6 +114,14 @@ BUDGETS = {
         Budget("shard_checks_ms", 5, "Host time of a 7B shard's checksums and comparisons per step", "{:.1f} ms"),
         Budget("full_collections_ratio", 1.2, "Full garbage collections, relative to torchrun", "{:.2f}", tolerance=1.5),
         Budget("status_error", 0.2, "Difference between the overhead in `keepstep status` and the modelled one", "{:.0%}", tolerance=3),
+    ),
+    "doctor_cost": (
+        Budget("ddp_host_ms", 4, "The doctor's script: host time added to a DDP step", "{:.1f} ms"),
+        Budget("aware_ddp_host_ms", 4, "The doctor's script: the same in model-aware mode", "{:.1f} ms"),
+        Budget("sharded_host_ms", 4, "The doctor's script: host time added to a sharded step", "{:.1f} ms"),
+        Budget("mirror_host_ms", 4, "The doctor's script: host time added by a mirror", "{:.1f} ms"),
+        Budget("aware_mirror_host_ms", 4, "The doctor's script: host time added by a mirror in model-aware mode", "{:.1f} ms"),
+        Budget("mirror_kernels_ms_per_gb", 5, "The doctor's script: a mirror's kernels per GB that it sends", "{:.1f} ms", tolerance=1.2),
     ),
     "sharded": (
         Budget("step_ratio", 1.10, "Step time with mirrors, relative to plain FSDP2", RATIO, tolerance=1.1),
@@ -218,6 +226,7 @@ REQUIRED_FIGURES = {
         *("vision_added", "llama_ddp_added", "fsdp_7b_added", "shard_checks_ms", "full_collections_ratio"),
         *("status_error", "planted_stall_added", "torchrun_noise"),
     ),
+    "doctor_cost": tuple(budget.figure for budget in BUDGETS["doctor_cost"]),
     "sharded": (
         *("runs", "identical_runs", "committed_steps_lost"),
         *("step_ratio", "async_save_ratio", "mirror_memory_ratio", "zero_traffic_ratio"),

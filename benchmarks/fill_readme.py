@@ -25,6 +25,7 @@ README = ROOT / "README.md"
 RESULTS = ROOT / "benchmarks" / "README.md"
 SUMMARY = ROOT / "docs" / "benchmarks.md"
 COST_DEFAULTS = ROOT / "keepstep" / "tools" / "cost" / "defaults.py"
+STEP_MODEL = COST_DEFAULTS.with_name("step_model.py")
 
 # For each benchmark: label -> format string over the benchmark's figures.
 TABLES = {
@@ -87,6 +88,11 @@ TABLES = {
         },
         "7B shard: time that the mirror adds on the queue, in transparent and in model-aware mode": "{shard_lost_ms:.0f} ms, {shard_aware_lost_ms:.0f} ms",
         "7B shard: sent to the mirror per step, which is not in that time": "{shard_sent_gb:.1f} GB",
+    },
+    "doctor_cost": {
+        "Host time added to a step: DDP, DDP in model-aware mode, FSDP2": "{ddp_host_ms:.1f} ms, {aware_ddp_host_ms:.1f} ms, {sharded_host_ms:.1f} ms",
+        "Host time added by a mirror, in transparent and in model-aware mode": "{mirror_host_ms:.1f} ms, {aware_mirror_host_ms:.1f} ms",
+        "A mirror's kernels, per GB that it sends": "{mirror_kernels_ms_per_gb:.1f} ms",
     },
     "transparent": {
         "Step time under torchrun, and Keepstep's relative to it": "{step_s:.2f} s, {step_ratio:.2f}",
@@ -312,11 +318,12 @@ MODES_HEADER = (
 MODES_ROW = (
     "{JOB_added:.1%} | +{JOB_slowest_ms:.0f} ms | {JOB_aware_added:.1%} | +{JOB_aware_slowest_ms:.0f} ms"
 )
-# The constants of COST_DEFAULTS, with their benchmarks and figures. The first two jobs have steps of 1 s.
+# The constants of COST_DEFAULTS and STEP_MODEL, with their benchmarks and figures. The first two jobs have steps of 1 s.
 COST_CONSTANTS = {
     "MIRRORED_ADDED_S": ("step_cost", "fsdp_7b_added"),
     "REPLICATED_ADDED_S": ("step_cost", "llama_ddp_added"),
     "RECOVERY_STEPS": ("transparent", "trainer_recovery_steps"),
+    **{figure.upper(): ("doctor_cost", figure) for figure in budgets.REQUIRED_FIGURES["doctor_cost"]},
 }
 HEADER = ("| Measurement | Result |", "|---|---|")
 SOURCE = re.compile(r"^- (?P<source>Commit .*): (?P<scripts>`.*`)\.$", re.MULTILINE)
@@ -443,6 +450,7 @@ def main(folder: Path) -> None:
         README: update_readme,
         SUMMARY: update_summary,
         COST_DEFAULTS: update_cost_defaults,
+        STEP_MODEL: update_cost_defaults,
     }
     texts = {path: update(path.read_text(encoding="utf-8"), results) for path, update in updates.items()}
     for path, text in texts.items():

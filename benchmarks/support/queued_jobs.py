@@ -45,6 +45,7 @@ class QueuedWorkload:
     warm_up_turns: int
     timed_turns: int
     has_control: bool = False
+    script: Path = JOB
 
 
 class StatusTotals(NamedTuple):
@@ -63,7 +64,7 @@ def queued_figures(folder: Path, workload: QueuedWorkload) -> dict[str, float]:
             launcher = TORCHRUN if mode == "torchrun" else LAUNCHER
             arguments = [workload.name, mode, str(workload.turn_steps), str(stall_s)]
             return stack.enter_context(
-                stepped_job(folder / f"{workload.name}-{name}", launcher, arguments, JOB)
+                stepped_job(folder / f"{workload.name}-{name}", launcher, arguments, workload.script)
             )
 
         jobs = {mode: launch(mode, mode) for mode in ("torchrun", *MODES)}

@@ -29,6 +29,7 @@ from benchmarks.support.kernel_queue import BACKWARD_SHARE, FORWARD_SHARE, Launc
 from benchmarks.support.skipped_kernels import SkippedKernels
 from benchmarks.workloads.host_clock import HostClock
 from keepstep.core.types import Attempt, Lineage
+from keepstep.tools.cost.step_model import LOCAL_BYTES_PER_S
 from keepstep.transparent.tensors.division import shard_of
 from keepstep.worker.mirror.fingerprints import Fingerprinter, PendingFingerprints
 from keepstep.worker.mirror.gradients import GradientLog
@@ -42,7 +43,6 @@ from keepstep.worker.tensors.device_budget import budget_of
 Shape = tuple[int, ...]
 
 RANKS = 8
-HOST_BYTES_PER_S = 20e9  # from a GPU to its host's memory, as in docs/reference/deployment/sizing-formulas.md
 WARM_UP_STEPS = 6  # the mirror tries its replay in the first updates, and learns when gradients are final
 CHECKS = ((Fingerprinter, "take"), (PendingFingerprints, "read"), (GradientLog, "finish"))
 
@@ -307,15 +307,20 @@ def mirror_figures(
     }
     if not model.is_sharded:
         # The update waits until the gradients have reached the host. The bases are copied while the next step runs.
-        figures["transfer_ms"] = 1000 * rank.gradient_bytes / HOST_BYTES_PER_S
+        figures["transfer_ms"] = 1000 * rank.gradient_bytes / LOCAL_BYTES_PER_S
         figures["added"] = (figures["lost_ms"] + figures["transfer_ms"]) / 1000 / model.compute_s
     return figures
 
 
-def main(steps: int, output: Path) -> None:
+def start_meter() -> MirrorMeter:
+    """Make this process the first of `RANKS`. Call it once."""
     torch.cuda.set_device(0)
     dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=RANKS)
-    meter = MirrorMeter()
+    return MirrorMeter()
+
+
+def main(steps: int, output: Path) -> None:
+    meter = start_meter()
     figures = {
         f"{job}_{mode}{name}": value
         for job, model in MODELS.items()

@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from keepstep.inputs.cgroups import own_cgroups
+
 HEADROOM_SHARE = 0.1
 MIN_HEADROOM_BYTES, MAX_HEADROOM_BYTES = 256 << 20, 32 << 30
 MIN_CHECK_INTERVAL_S = 0.02
@@ -81,17 +83,6 @@ def _counters(file: Path) -> dict[str, int]:
 
 
 def _cgroups(root: Path) -> Iterator[tuple[Path, tuple[str, str, str]]]:
-    """Yield this process's memory cgroup and its ancestors. Slurm and Kubernetes set the limit on an ancestor."""
-    try:
-        memberships = (root / "proc/self/cgroup").read_text().splitlines()
-    except OSError:
-        return
-    mount = root / "sys/fs/cgroup"
-    for line in memberships:
-        _, controllers, path = line.split(":", 2)
-        own = Path(path.lstrip("/"))
-        for folder in (own, *own.parents):
-            if not controllers:
-                yield from ((mount / folder, files) for files in (_V2, _V2_THROTTLE))
-            elif "memory" in controllers.split(","):
-                yield mount / "memory" / folder, _V1
+    for cgroup in own_cgroups("memory", root):
+        for files in (_V2, _V2_THROTTLE) if cgroup.is_v2 else (_V1,):
+            yield cgroup.folder, files

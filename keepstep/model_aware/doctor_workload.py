@@ -10,6 +10,7 @@ Otherwise it is a model-aware script with DDP. Without --steps it trains slowly 
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import gc
 import itertools
 import json
@@ -29,6 +30,7 @@ from torch.distributed.tensor import DTensor
 
 import keepstep
 from keepstep.transparent.recapture import GraphWrappers
+from keepstep.worker.process import counters
 
 LAYERS = 4
 BYTES_PER_PARAMETER = 12  # float32 weight and two AdamW moments
@@ -42,16 +44,20 @@ DIRECT_ELEMENTS = 1 << 19  # 2 MiB, which is more than the collective log copies
 SMALL_ELEMENTS = 256
 COLLECTIVES_PER_STEP = 1000
 QUEUED_COLLECTIVES = 10
+TRANSFERS = 200  # of one layer's size, about a tenth of a second over NVLink
 EAGER_STEPS = 2
 GRAPH_WRAPPERS = GraphWrappers(countdown="eager_steps")
+
+
+def local_part(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
 def checksum(tensors: Iterable[torch.Tensor]) -> float:
     """Return a position-dependent sum of the bits of float32 tensors, small enough to be an exact float."""
     total = 0
     for tensor in tensors:
-        local = tensor.to_local() if isinstance(tensor, DTensor) else tensor
-        bits = local.detach().flatten().view(torch.int32)
+        bits = local_part(tensor).detach().flatten().view(torch.int32)
         total += int((torch.arange(1, 2 * len(bits) + 1, 2, device=bits.device) * bits).sum())
     return float(total % 2**52)
 
@@ -68,6 +74,7 @@ def inject_requested_fault(results: Path, rank: int) -> None:
         request = results / f"{name}-{rank}"
         if request in results.iterdir():  # NFS would remember that the name was missing
             request.unlink()
+            torch.cuda.synchronize()  # so that this rank takes part in no transfer
             time.sleep(FAULT_DELAY_S)
             os.kill(os.getpid(), number)
 
@@ -76,6 +83,15 @@ def write_result(results: Path, name: str, **values: object) -> None:
     draft = results / f"{name}.{dist.get_rank()}.draft"
     draft.write_text(json.dumps(values))
     draft.rename(draft.with_suffix(".json"))
+
+
+def width_for(state_mb: int) -> int:
+    return math.isqrt(state_mb * 1_000_000 // (LAYERS * BYTES_PER_PARAMETER)) // 8 * 8
+
+
+def mlp(width: int) -> nn.Sequential:
+    blocks = (nn.Sequential(nn.Linear(width, width), nn.ReLU(), nn.Dropout(0.1)) for _ in range(LAYERS))
+    return nn.Sequential(*blocks)
 
 
 def parallelized(model: nn.Sequential, layout: str) -> nn.Module:
@@ -124,10 +140,9 @@ class Training:
     """The model and one step of it, in either mode."""
 
     def __init__(self, state_mb: int, layout: str = "ddp") -> None:
-        width = self._width = math.isqrt(state_mb * 1_000_000 // (LAYERS * BYTES_PER_PARAMETER)) // 8 * 8
+        self._width = width_for(state_mb)
         torch.manual_seed(0)
-        blocks = (nn.Sequential(nn.Linear(width, width), nn.ReLU(), nn.Dropout(0.1)) for _ in range(LAYERS))
-        self.model = parallelized(nn.Sequential(*blocks).cuda(), layout)
+        self.model = parallelized(mlp(self._width).cuda(), layout)
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-4, fused=True)
         torch.manual_seed(1 + dist.get_rank())
         self._started_s = math.nan
@@ -150,9 +165,19 @@ class Training:
         """Return tensors of several sizes, by which NCCL chooses its algorithm and protocol."""
         return [torch.randn(factor * self._width, device="cuda") for factor in (1, 64, self._width)]
 
+    def start_transfers(self) -> list[dist.Work]:
+        """Queue a series of all-reduces, and return once all GPUs have begun it. The caller waits for the rest."""
+        zeros = torch.zeros(max(DIRECT_ELEMENTS, self._width**2), device="cuda")
+        on_any_rank(False)
+        first, *others = (dist.all_reduce(zeros, async_op=True) for _ in range(TRANSFERS))
+        first.wait()
+        torch.cuda.current_stream().synchronize()
+        return others
+
     def start_measuring(self) -> None:
         torch.cuda.synchronize()
         torch.cuda.reset_peak_memory_stats()
+        counters.COUNTERS.start_interval()
         self._started_s = time.perf_counter()
 
     def finish_measuring(self, results: Path, name: str) -> None:
@@ -165,7 +190,10 @@ class Training:
         write_result(
             results,
             name,
+            steps=TIMED_STEPS,
             step_s=step_s,
+            counters=dataclasses.asdict(counters.COUNTERS),
+            gradient_bytes=sum(local_part(parameter).nbytes for parameter in self.model.parameters()),
             peak_bytes=torch.cuda.max_memory_allocated(),
             driver_bytes=total_bytes - free_bytes,
             weights=checksum(self.model.parameters()),
@@ -235,13 +263,24 @@ def train_model_aware(results: Path, state_mb: int, steps: int | None) -> None:
             loss.backward()
             if steps is None or step.number < steps:
                 probe = checksum(map(all_reduced, probes))
-                run.report(loss=loss.item(), weights=checksum(training.model.parameters()), probe=probe)
+                run.report(
+                    loss=loss.item(),
+                    weights=checksum(training.model.parameters()),
+                    probe=probe,
+                    fell_back=float(counters.COUNTERS.has_transfer_fallen_back),
+                )
             training.update()
     training.finish_measuring(results, "ddp")
 
 
 def train_unmodified(
-    results: Path, layout: str, *, state_mb: int, kill_step: int, collectives_s: float
+    results: Path,
+    layout: str,
+    *,
+    state_mb: int,
+    kill_step: int,
+    kills_in_transfer: bool,
+    collectives_s: float,
 ) -> None:
     """Time the steps before and after `kill_step`. Then add small collectives to the steps for `collectives_s`."""
     training = GraphedTraining(state_mb) if layout == "graph" else Training(state_mb, layout)
@@ -264,9 +303,12 @@ def train_unmodified(
             # After a direct collective all survivors restart in place, however small the model is.
             all_reduced(torch.ones(DIRECT_ELEMENTS, device="cuda")).sum().item()
         backward = training.backward if layout == "graph" else training.loss().backward
-        if step == kill_step and dist.get_rank() == dist.get_world_size() - 1:
+        transfers = training.start_transfers() if step == kill_step and kills_in_transfer else []
+        if step == kill_step and not kills_in_transfer and dist.get_rank() == dist.get_world_size() - 1:
             time.sleep(FAULT_DELAY_S)  # the other GPUs then wait for this rank when it is killed
         backward()
+        while transfers:
+            transfers.pop().wait()
         training.update()
     if collectives_s:
         write_result(results, "collectives", **vars(collectives))
@@ -278,6 +320,7 @@ def main() -> None:
     parser.add_argument("results", type=Path)
     parser.add_argument("--state-mb", type=int, required=True)
     parser.add_argument("--kill-step", type=int, required=True)
+    parser.add_argument("--kills-in-transfer", action="store_true")
     parser.add_argument("--steps", type=int)
     parser.add_argument("--layouts", nargs="+", choices=("ddp", "fsdp", "hsdp", "graph"))
     parser.add_argument("--collectives-s", type=float, default=0.0, help="for the layout fsdp")
@@ -297,6 +340,7 @@ def main() -> None:
                 layout,
                 state_mb=options.state_mb,
                 kill_step=options.kill_step,
+                kills_in_transfer=options.kills_in_transfer,
                 collectives_s=options.collectives_s if layout == "fsdp" else 0.0,
             )
             gc.collect()

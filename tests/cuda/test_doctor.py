@@ -12,7 +12,9 @@ from typing import Any
 import pytest
 
 from keepstep.tools.doctor.gpu.gpu_runs import CHECKS
+from tests.cuda import hardware
 from tests.cuda.lane import Lane
+from tests.cuda.stub import build, peer_faults
 from tests.integration.slurm import missing, slurm
 from tests.schedulers.slurm.submitted import ENDED, Submitted
 from tests.support.doctor_archive import archived_files
@@ -31,12 +33,19 @@ RELEASED_CHECKS = (
         "transparent kill",
     ),
 )
-WITH_STUCK_GPU = """
+WITH_WORKLOAD = """
 from keepstep.cli.main import main
 from keepstep.tools.doctor.gpu import gpu_runs
-gpu_runs.WORKLOAD = "tests.cuda.scripts.stuck_doctor_workload"
+gpu_runs.WORKLOAD = "tests.cuda.scripts.{name}_doctor_workload"
+{changes}
 main()
 """
+ONLY_FSDP = """
+gpu_runs.COLLECTIVES_S = 0.1
+gpu_runs.GpuTest._run_jobs = lambda test: test._plain_sharded() or test._fsdp()
+"""
+# These warn on a machine with few CPUs, or whose Xids cannot be read.
+NODE_CHECKS = ("allocation", "error sources", "gpu errors")
 
 pytestmark = pytest.mark.timeout(LIMIT_S + 120)
 
@@ -44,14 +53,14 @@ pytestmark = pytest.mark.timeout(LIMIT_S + 120)
 def doctor(
     folder: Path,
     gpus: int,
-    *,
+    *options: str,
     program: tuple[str, str] = ("-m", "keepstep"),
     limit_s: int = LIMIT_S,
     **env: str,
 ) -> subprocess.CompletedProcess[str]:
     visible = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1,2,3").split(",")[:gpus]
     return subprocess.run(
-        [sys.executable, *program, *COMMAND, f"--time-limit={limit_s}"],
+        [sys.executable, *program, *COMMAND, *options, f"--time-limit={limit_s}"],
         env=os.environ | env | {"CUDA_VISIBLE_DEVICES": ",".join(visible)},
         cwd=folder,
         capture_output=True,
@@ -60,13 +69,29 @@ def doctor(
     )
 
 
+def with_workload(name: str, changes: str = "") -> tuple[str, str]:
+    return "-c", WITH_WORKLOAD.format(name=name, changes=changes)
+
+
+def with_peer_faults(folder: Path) -> dict[str, str]:
+    """Return the variables with which a death during a transfer gives the peers error 226 and Xids."""
+    path = build.prepend("PYTHONPATH", peer_faults.NVML_MOCK)
+    return peer_faults.switch_on(folder / "faults") | {"PYTHONPATH": path}
+
+
+def checks_of(done: subprocess.CompletedProcess[str]) -> dict[str, dict[str, str]]:
+    return {check["name"]: check for check in json.loads(done.stdout)["checks"]}
+
+
 def assert_passed(report: dict[str, Any], untested: tuple[str, ...]) -> None:
-    assert sorted(check["name"] for check in report["checks"]) == sorted(("gpus", *CHECKS))
+    assert sorted(check["name"] for check in report["checks"]) == sorted(("gpus", *NODE_CHECKS, *CHECKS))
     for check in report["checks"]:
         if check["name"].endswith(
             ("step overhead", "after recovery", "small collectives")
         ):  # depend on speed
             assert check["outcome"] != "failed" and " ms" in check["found"], check
+        elif check["name"] in NODE_CHECKS:
+            assert check["outcome"] != "failed", check
         else:
             assert check["outcome"] == ("warning" if check["name"] in untested else "ok"), check
 
@@ -75,8 +100,10 @@ def assert_passed(report: dict[str, Any], untested: tuple[str, ...]) -> None:
 def test_all_checks(lane: Lane, tmp_path: Path, gpus: int, untested: tuple[str, ...]) -> None:
     # Either setting of the user's own job would break the test's jobs.
     (tmp_path / "keepstep.toml").write_text('[run]\nmode = "observe"\n')
-    done = doctor(tmp_path, gpus, KEEPSTEP_SLOTS="1")
+    faults = with_peer_faults(tmp_path) if hardware.uses_stub() else {}
+    done = doctor(tmp_path, gpus, KEEPSTEP_SLOTS="1", **faults)
     assert done.returncode == 0, done.stdout + done.stderr
+    assert not peer_faults.read_faults(tmp_path / "faults")
     report = json.loads(done.stdout)
     assert_passed(report, untested)
     assert set(RELEASED_CHECKS) <= set(CHECKS)
@@ -89,6 +116,51 @@ def test_all_checks(lane: Lane, tmp_path: Path, gpus: int, untested: tuple[str, 
         for key in ("transfer_bytes_per_s", "step_s", "unprotected_step_s", "transparent_step_s")
     )
     assert "hang: rank 0" in done.stderr
+    assert_has_default_settings(files)
+    assert_predicts_each_overhead(report)
+
+
+def assert_has_default_settings(files: dict[str, str]) -> None:
+    for layout in ("fsdp", "hsdp", "graph"):
+        for job, queues in ((layout, None), (f"{layout}-one-queue", "1")):
+            variables = json.loads(files[f"{job}.results/{layout}-after.0.json"])["variables"]
+            assert variables.get("CUDA_DEVICE_MAX_CONNECTIONS") == queues
+            assert f"node-0/after-{job}/gpus.txt" in files
+
+
+def assert_predicts_each_overhead(report: dict[str, Any]) -> None:
+    figures = report["figures"]
+    for prefix in ("", "transparent_", "fsdp_", "hsdp_", "graph_"):
+        assert figures[f"{prefix}predicted_step_overhead"] > 0
+    assert 1 < figures["fsdp_mirrored_bytes"] / figures["fsdp_gradient_bytes"] < 4
+    assert figures["fsdp_predicted_kernels_s"] > 0
+
+
+def test_kill_during_a_transfer_stops_the_test_after_its_recovery(stub: Lane, tmp_path: Path) -> None:
+    done = doctor(
+        tmp_path, 2, "--kill", "wait=no", program=with_workload("gapless"), **with_peer_faults(tmp_path)
+    )
+    checks = checks_of(done)
+    assert done.returncode == 1 and "the kills come during transfers" in done.stderr
+    assert checks["gpu errors"]["outcome"] == "failed"
+    assert all(
+        name in checks["gpu errors"]["found"] for name in ("Xid 145 on gpu0", "a CUDA error over NVLink")
+    )
+    assert checks["transparent kill"]["outcome"] == "ok", checks["transparent kill"]
+    assert "because of the fabric error" in checks["fsdp kill"]["found"]
+
+    files = archived_files(tmp_path / "keepstep-runs")
+    jobs = {name.partition(".")[0] for name in files if name.endswith(".console.txt")}
+    assert jobs == {"unprotected", "transparent"}
+    assert '"nvml"' in files["transparent.ledger.jsonl"]  # the job's own health source
+
+
+def test_failed_pin_fails_the_mirror_check(stub: Lane, tmp_path: Path) -> None:
+    done = doctor(tmp_path, 2, program=with_workload("unpinnable", ONLY_FSDP))
+    checks = checks_of(done)
+    failed = [name for name, check in checks.items() if check["outcome"] == "failed"]
+    assert (done.returncode, failed) == (1, ["fsdp extra memory", "mirror"]), done.stdout
+    assert "cudaHostRegister returned error 2" in checks["mirror"]["found"]
 
 
 @pytest.mark.parametrize("gpus", [0, 1])
@@ -102,17 +174,18 @@ def test_too_few_gpus(lane: Lane, tmp_path: Path, gpus: int) -> None:
 
 def test_broken_nccl_is_reported_before_any_fault(stub: Lane, tmp_path: Path) -> None:
     done = doctor(tmp_path, 2, CUDA_STUB_DIR=str(tmp_path / "missing"))
-    check = json.loads(done.stdout)["checks"][1]
-    assert (done.returncode, check["name"], check["outcome"]) == (1, "unprotected run", "failed")
+    check = checks_of(done)["unprotected run"]
+    assert (done.returncode, check["outcome"]) == (1, "failed")
     assert "NCCL" in check["found"]
 
 
 def test_stuck_gpu_fails_with_the_stacks_of_both_ranks(stub: Lane, tmp_path: Path) -> None:
     # A preforked worker would be no descendant of torchrun.
-    done = doctor(tmp_path, 2, program=("-c", WITH_STUCK_GPU), limit_s=300, TEST_PREFORK_SOCKET="")
-    _, check, *others = json.loads(done.stdout)["checks"]
+    done = doctor(tmp_path, 2, program=with_workload("stuck"), limit_s=300, TEST_PREFORK_SOCKET="")
+    checks = checks_of(done)
+    check = checks["unprotected run"]
     assert (done.returncode, check["outcome"]) == (1, "failed") and "hangs" in check["found"]
-    assert others and all(other["found"].startswith("not run") for other in others)
+    assert all(checks[name]["found"].startswith("not run") for name in CHECKS)
     stacks = archived_files(tmp_path / "keepstep-runs")["unprotected.node-0.stacks.txt"]
     assert stacks.count("in train_unmodified") == 2, stacks
 
@@ -133,4 +206,4 @@ def test_two_nodes_under_slurm(stub: Lane, tmp_path: Path) -> None:
         assert job.field("JobState") == "COMPLETED", job.output()
     files = archived_files(job.folder / "keepstep-runs")
     assert_passed(json.loads(files["results.json"]), untested=("migration", "summation order"))
-    assert {"node-1/versions.json", "fsdp.node-1.console.txt"} <= set(files)
+    assert {"node-1/versions.json", "fsdp.node-1.console.txt", "node-1/after-fsdp/gpus.txt"} <= set(files)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from keepstep.tools.doctor.host import Check
 
 GPU_STATE_MB = 1000
-GPU_TIME_LIMIT = "15min"
+GPU_TIME_LIMIT = "20min"
 MIN_TIME_LIMIT_S = 60
 _STYLES = {"ok": "green", "warning": "yellow", "failed": "bold red"}
 
@@ -38,6 +38,7 @@ def doctor(
     gpu: Annotated[bool, Option("--gpu", help="Instead of the usual checks, test recoveries of DDP, FSDP2, HSDP and CUDA graphs on all visible GPUs, and write an archive for a report.")] = False,
     state_mb: Annotated[int | None, Option("--state-mb", min=1, max=100_000, metavar="MB", help=f"Model and optimizer state before sharding, for --gpu. [default: {GPU_STATE_MB}]")] = None,
     time_limit: Annotated[_Text, Option("--time-limit", metavar="DURATION", help=f"Longest time that --gpu may take. [default: {GPU_TIME_LIMIT}]")] = None,
+    kill: Annotated[_Text, Option("--kill", metavar="wait=no", help="With --gpu, kill ranks during NVLink transfers, which can fault all GPUs of the node. [default: wait=yes]")] = None,
 ) -> None:  # fmt: skip
     """Check that this machine is ready to run a job.
 
@@ -57,12 +58,20 @@ def doctor(
                 "--gpu tests this machine's visible GPUs: omit --join, --run, --ranks and --port"
             )
         raise CommandExit(
-            _test_gpus(log_dir, state_mb or GPU_STATE_MB, time_limit or GPU_TIME_LIMIT, as_json)
+            _test_gpus(
+                log_dir,
+                state_mb or GPU_STATE_MB,
+                time_limit or GPU_TIME_LIMIT,
+                "wait=yes" if kill is None else kill,
+                as_json,
+            )
         )
     if state_mb is not None:
         raise UsageError("--state-mb requires --gpu")
     if time_limit is not None:
         raise UsageError("--time-limit requires --gpu")
+    if kill is not None:
+        raise UsageError("--kill requires --gpu")
     controller = find_controller(
         {"join": join, "token_file": token_file, "tls_cert": tls_cert, "tls_key": tls_key, "tls_ca": tls_ca},
         run,
@@ -72,7 +81,7 @@ def doctor(
         raise CommandExit(_report(checks, as_json))
 
 
-def _test_gpus(log_dir: Path, state_mb: int, time_limit: str, as_json: bool) -> int:
+def _test_gpus(log_dir: Path, state_mb: int, time_limit: str, kill: str, as_json: bool) -> int:
     from keepstep.config.parsers import positive_duration
     from keepstep.errors import UsageError
     from keepstep.tools.doctor.checks import json_report
@@ -84,9 +93,14 @@ def _test_gpus(log_dir: Path, state_mb: int, time_limit: str, as_json: bool) -> 
         raise UsageError(f"--time-limit {error}") from None
     if limit_s < MIN_TIME_LIMIT_S:
         raise UsageError(f"--time-limit is {limit_s:g} s: give at least {MIN_TIME_LIMIT_S} s, such as 30min")
+    if kill not in ("wait=yes", "wait=no"):
+        raise UsageError(
+            f"--kill must be wait=yes or wait=no, not {kill!r}: the test chooses the ranks and steps"
+        )
     outcome = run_gpu_test(
         log_dir,
         state_mb=state_mb,
+        kills_wait=kill == "wait=yes",
         limit_s=limit_s,
         show=(lambda check: None) if as_json else _show,
         progress=lambda text: echo(f"{'...':<8}{text}", err=True),

@@ -21,7 +21,11 @@ RECOVERY_XID = 154  # the Xid with which the driver reports a recovery action
 
 
 class NvmlSource:
-    """Monitors the GPUs that the driver lists at startup. One that is lost later is reported as vanished."""
+    """Monitors the GPUs that the driver lists at startup. One that is lost later is reported as vanished.
+
+    Attributes:
+        gpus_without_events: The indices of the GPUs whose Xids the driver does not send.
+    """
 
     name = "nvml"
     needs = "the NVIDIA driver and the nvidia-ml-py package (`pip install nvidia-ml-py`)"
@@ -37,6 +41,7 @@ class NvmlSource:
     }
 
     def __init__(self, place: Place) -> None:
+        self.gpus_without_events: list[int] = []
         self._place = place
         self._nvml: Any = None
         self._gpus: list[Gpu] = []
@@ -142,6 +147,7 @@ class NvmlSource:
         if self._events is not None:
             nvml.nvmlEventSetFree(self._events)
             self._events = None
+        self.gpus_without_events = [gpu.index for gpu in self._gpus]
         try:
             self._events = nvml.nvmlEventSetCreate()
         except nvml.NVMLError:
@@ -151,6 +157,8 @@ class NvmlSource:
                 supported = nvml.nvmlDeviceGetSupportedEventTypes(gpu.handle)
                 if wanted := supported & (XID | DOUBLE_BIT | RECOVERY_ACTION):
                     nvml.nvmlDeviceRegisterEvents(gpu.handle, wanted, self._events)
+                if wanted & XID:
+                    self.gpus_without_events.remove(gpu.index)
             except nvml.NVMLError:
                 continue
 

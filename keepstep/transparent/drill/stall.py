@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from keepstep.core import drill_budget
 from keepstep.worker.process import overhead
+from keepstep.worker.process.counters import COUNTERS
 
 
 class StallLimitError(Exception):
@@ -41,12 +42,16 @@ class StallClock:
             with self._lock:
                 self._open_sections -= 1
                 if not self._open_sections:
-                    self._closed_s += time.monotonic() - self._opened_s
+                    self._count(time.monotonic() - self._opened_s)
 
     def add(self, seconds: float) -> None:
         """Count time that was lost outside the blocks. A negative value corrects an earlier one."""
         with self._lock:
-            self._closed_s += seconds
+            self._count(seconds)
+
+    def _count(self, seconds: float) -> None:
+        self._closed_s += seconds
+        COUNTERS.drill_s += seconds
 
     @property
     def spent_s(self) -> float:

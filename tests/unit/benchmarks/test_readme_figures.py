@@ -134,7 +134,7 @@ def test_rerun_replaces_its_published_values_and_misses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = budgets.read_published()
-    pages = [(fill_readme, name) for name in ("README", "RESULTS", "SUMMARY", "COST_DEFAULTS")]
+    pages = [(fill_readme, name) for name in ("README", "RESULTS", "SUMMARY", "COST_DEFAULTS", "STEP_MODEL")]
     for module, name in ((budgets, "PUBLISHED"), *pages):
         monkeypatch.setattr(module, name, Path(shutil.copy(getattr(module, name), tmp_path / name)))
     figures = {"check_share_0p8m": 0.005, "check_share_16m": 0.006}

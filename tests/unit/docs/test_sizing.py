@@ -10,12 +10,12 @@ from benchmarks.support.break_even import break_even, cluster, smallest_paying_g
 from keepstep.cli.main import run
 from keepstep.sim.rates import CAUSES
 from keepstep.tools.cost.analysis import goodput, hours
+from keepstep.tools.cost.step_model import LOCAL_BYTES_PER_S, mirror_wait_s
 from keepstep.tools.cost.tables import format_break_even
 from keepstep.worker.mirror import sizing
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 NODE_GPUS = 8
-LOCAL_BYTES_PER_S = 20e9
 
 
 class Job(NamedTuple):
@@ -66,9 +66,16 @@ def memory_rows():
 
 
 def wait_range(job, bytes_per_s):
-    during_backward_s = max(0, job.mirror.traffic_bytes / bytes_per_s - job.step_s)
-    at_barrier_s = max(during_backward_s, job.gradient_bytes / bytes_per_s)
-    ends = [rounded(100 * wait_s / job.step_s) for wait_s in (during_backward_s, at_barrier_s)]
+    waits_s = [
+        mirror_wait_s(
+            traffic_bytes=job.mirror.traffic_bytes,
+            barrier_bytes=barrier_bytes,
+            bytes_per_s=bytes_per_s,
+            step_s=job.step_s,
+        )
+        for barrier_bytes in (0, job.gradient_bytes)
+    ]
+    ends = [rounded(100 * wait_s / job.step_s) for wait_s in waits_s]
     return "–".join(dict.fromkeys(ends)) + "%"
 
 

@@ -28,7 +28,7 @@ import pathlib
 from keepstep.cli.main import main
 from keepstep.tools.doctor.gpu import gpu_nodes, time_limit
 gpu_nodes.visible_gpus = lambda: 2
-time_limit.GpuTestLimit.elapsed_s = property(lambda _: 900 * pathlib.Path("late").exists())
+time_limit.GpuTestLimit.elapsed_s = property(lambda _: 1200 * pathlib.Path("late").exists())
 main()
 """
 STUCK_TORCH = """
@@ -117,7 +117,7 @@ def test_stuck_job_leaves_its_stacks(tmp_path: Path, stop: signal.Signals | None
 
     files = archived_files(tmp_path / "keepstep-runs")
     found = {check["name"]: check["found"] for check in json.loads(files["results.json"])["checks"]}
-    assert (stop.name if stop else "time limit of 900 s") in found["completion"]
+    assert (stop.name if stop else "time limit of 1200 s") in found["completion"]
     assert all(found[name].startswith("not run") for name in gpu_runs.CHECKS)
     stacks = files["unprotected.node-0.stacks.txt"]
     assert "in stuck_with_the_gil" in stacks

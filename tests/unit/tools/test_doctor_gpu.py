@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import asdict, astuple, replace
 from pathlib import Path
 
 import pytest
 
+from benchmarks import budgets
 from keepstep.cli.main import run
 from keepstep.client.step_reports import RunReports, StepReport
+from keepstep.tools.cost import step_model
 from keepstep.tools.doctor.gpu import gpu_results
+from keepstep.worker.process.counters import WorkerCounters
 from tests.integration.jobs import keepstep
 from tests.support.doctor_archive import archived_files
 
@@ -28,7 +31,7 @@ RESULT = gpu_results.RunResult(
     step_s=1.0, peak_bytes=100, driver_bytes=500, weights=[1.0, 2.0], shards=2, has_one_queue=True
 )
 FSDP = gpu_results.KillTrial(
-    name="fsdp",
+    name="fsdp-one-queue",
     rank=1,
     incidents=[INCIDENT | {"restarted_in_place": [0], "rebuilt_from_mirrors": {"1": "node"}}],
     before=RESULT,
@@ -36,6 +39,7 @@ FSDP = gpu_results.KillTrial(
     plain_before=RESULT,
     plain_after=RESULT,
 )
+JOB = step_model.StepInputs(layout="ddp", plain_step_s=0.1, gradient_bytes=4 * 10**8, mirrored_bytes=0)
 
 
 def reports(changed: str = "", since: int = 0) -> RunReports:
@@ -44,7 +48,7 @@ def reports(changed: str = "", since: int = 0) -> RunReports:
     def line(rank: int, step: int) -> StepReport:
         values = {
             name: float((name, rank) == (changed, 2) and step >= since)
-            for name in ("loss", "weights", "probe")
+            for name in ("loss", "weights", "probe", "fell_back")
         }
         return StepReport(rank=rank, step=step, generation=0, worker=rank, time_s=0.0, values=values)
 
@@ -89,9 +93,88 @@ def test_difference_from_the_baseline_is_located(value: str) -> None:
 
 
 def test_tcp_fallback_and_high_overhead_warn() -> None:
-    check = gpu_results.transfer_rate([KILL], fell_back=True)
+    check = gpu_results.transfer_rate([KILL], reports("fell_back", 4))
     assert (check.outcome, check.figures) == ("warning", {"transfer_bytes_per_s": 500})
-    assert [gpu_results.overhead(step_s, 1.0).outcome for step_s in (1.02, 1.5)] == ["ok", "warning"]
+    assert gpu_results.transfer_rate([KILL], reports()).outcome == "ok"
+    assert [gpu_results.overhead(step_s, JOB).outcome for step_s in (0.102, 0.15)] == ["ok", "warning"]
+
+
+@pytest.fixture
+def round_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    figures = {
+        "DDP_HOST_MS": 4,
+        "AWARE_DDP_HOST_MS": 1,
+        "SHARDED_HOST_MS": 6,
+        "MIRROR_HOST_MS": 3,
+        "AWARE_MIRROR_HOST_MS": 7,
+        "MIRROR_KERNELS_MS_PER_GB": 5,
+    }
+    for name, value in figures.items():
+        monkeypatch.setattr(step_model, name, value)
+
+
+@pytest.mark.parametrize(
+    ("changes", "parts_ms"),
+    [
+        ({}, (4, 0, 0)),
+        ({"is_model_aware": True}, (1, 0, 0)),
+        ({"layout": "hsdp"}, (6, 0, 0)),
+        ({"mirrored_bytes": 6e8}, (7, 3, 20)),
+        ({"mirrored_bytes": 6e8, "is_model_aware": True}, (8, 3, 20)),
+        ({"mirrored_bytes": 6e8, "layout": "fsdp"}, (9, 3, 0)),
+        ({"mirrored_bytes": 6e8, "layout": "graph"}, (9, 3, 20)),
+        ({"mirrored_bytes": 6e8, "layout": "fsdp", "network_bytes_per_s": 1e9}, (9, 3, 500)),
+    ],
+)
+def test_prediction_follows_the_job(round_model: None, changes: dict, parts_ms: tuple) -> None:
+    prediction = step_model.predict_step(replace(JOB, **changes))
+    assert [1000 * part_s for part_s in astuple(prediction)] == pytest.approx(parts_ms)
+
+
+@pytest.mark.parametrize(
+    ("step_s", "result"), [(0.1005, "refutes"), (0.102, "confirms"), (0.108, "confirms"), (0.11, "refutes")]
+)
+def test_measured_overhead_confirms_or_refutes_the_model(
+    round_model: None, step_s: float, result: str
+) -> None:
+    check = gpu_results.overhead(step_s, JOB, "transparent_")
+    assert f"the model predicts +4.0%, which this {result}" in check.found
+    assert check.figures["transparent_predicted_step_overhead"] == pytest.approx(0.04)
+
+
+def test_prediction_has_the_ranks_counts_as_inputs_and_drills_are_left_out(round_model: None) -> None:
+    def row(**counted: float) -> dict:
+        counters = asdict(WorkerCounters(**counted))
+        memory = {"peak_bytes": 1, "driver_bytes": 1, "gradient_bytes": 10**8}
+        return {
+            "steps": 40,
+            "step_s": 1.5,
+            "weights": 0,
+            "shards": 2,
+            "variables": {},
+            "counters": counters,
+        } | memory
+
+    protected = gpu_results.RunResult.of_ranks(
+        [row(mirrored_bytes=8e9, network_s=4, drill_s=16), row(mirrored_bytes=4e9, network_s=4)]
+    )
+    check, _ = gpu_results.costs(protected, RESULT, "fsdp", "fsdp_")
+    assert "to mirror 200 MB at a measured 1 GB/s, with 100 MB of gradients" in check.found
+    assert check.figures["fsdp_step_overhead"] == pytest.approx(0.1)
+    assert check.figures["fsdp_predicted_step_overhead"] == pytest.approx(0.01)
+
+
+def test_model_has_the_published_figures() -> None:
+    published = budgets.read_published()["doctor_cost"]
+    constants = {name: getattr(step_model, name.upper()) for name in published}
+    assert len(constants) == 6 and constants == pytest.approx(published, rel=0.005), (
+        "run benchmarks/fill_readme.py"
+    )
+
+
+def test_failed_pin_fails_the_memory_check_of_any_job() -> None:
+    _, memory = gpu_results.costs(replace(RESULT, pin_error="error 2"), RESULT, "ddp")
+    assert memory.outcome == "failed" and "error 2" in memory.found
 
 
 @pytest.mark.parametrize(
@@ -101,28 +184,33 @@ def test_tcp_fallback_and_high_overhead_warn() -> None:
         ({"incidents": [INCIDENT]}, {"mirror": "failed", "restart in place": "failed"}),
         (
             {"incidents": []},
-            dict.fromkeys(("fsdp kill", "mirror", "restart in place", "one hardware queue"), "failed"),
+            dict.fromkeys(
+                ("fsdp-one-queue kill", "mirror", "restart in place", "one hardware queue"), "failed"
+            ),
         ),
-        ({"after": replace(RESULT, weights=[1.0, 3.0])}, {"fsdp kill": "failed"}),
-        ({"before": replace(RESULT, weights=[1.0, 3.0])}, {"fsdp kill": "failed"}),
+        ({"after": replace(RESULT, weights=[1.0, 3.0])}, {"fsdp-one-queue kill": "failed"}),
+        ({"before": replace(RESULT, weights=[1.0, 3.0])}, {"fsdp-one-queue kill": "failed"}),
+        ({"before": replace(RESULT, pin_error="error 2")}, {"mirror": "failed"}),
+        ({"after": replace(RESULT, pin_error="error 2")}, {"mirror": "failed"}),
+        ({"after": replace(RESULT, mirror_tcp_reason="no /proc")}, {"mirror": "warning"}),
         ({"after": replace(RESULT, has_one_queue=False)}, {"one hardware queue": "failed"}),
-        ({"after": replace(RESULT, step_s=3.6)}, {"fsdp after recovery": "warning"}),
-        ({"after": replace(RESULT, driver_bytes=1 << 30)}, {"fsdp after recovery": "warning"}),
+        ({"after": replace(RESULT, step_s=3.6)}, {"fsdp-one-queue after recovery": "warning"}),
+        ({"after": replace(RESULT, driver_bytes=1 << 30)}, {"fsdp-one-queue after recovery": "warning"}),
     ],
 )
 def test_sharded_checks_need_evidence(changes: dict[str, object], problems: dict[str, str]) -> None:
     trial = replace(FSDP, **changes)
     checks = [
         *gpu_results.kill_checks(trial),
-        gpu_results.mirror(trial, fell_back=False),
+        gpu_results.mirror(trial),
         gpu_results.restart_in_place([trial]),
-        gpu_results.one_queue([trial, replace(FSDP, name="hsdp")]),
+        gpu_results.one_queue([trial, replace(FSDP, name="hsdp-one-queue")]),
     ]
     assert {check.name: check.outcome for check in checks if check.outcome != "ok"} == problems
 
 
 def test_memory_outside_tensors_is_reported() -> None:
-    _, memory = gpu_results.costs(replace(RESULT, driver_bytes=800), RESULT)
+    _, memory = gpu_results.costs(replace(RESULT, driver_bytes=800), RESULT, "ddp")
     assert memory.figures == {"extra_device_bytes": 0, "extra_driver_bytes": 300}
 
 
@@ -149,6 +237,8 @@ def test_submitted_test_runs_once_on_each_node(scheduler: str, capsys: pytest.Ca
         ("submit slurm --dry-run --spare-nodes 1 keepstep doctor --gpu", "omit --spare-nodes"),
         ("doctor --gpu --time-limit 15", "at least 60 s"),
         ("doctor --time-limit 1h", "requires --gpu"),
+        ("doctor --kill wait=no", "requires --gpu"),
+        ("doctor --gpu --kill rank=1,step=7", "must be wait=yes or wait=no"),
     ],
 )
 def test_bad_command_is_rejected_at_once(line: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:

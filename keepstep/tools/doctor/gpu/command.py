@@ -32,6 +32,7 @@ def run_gpu_test(
     log_dir: Path,
     *,
     state_mb: int,
+    kills_wait: bool,
     limit_s: float,
     show: Callable[[Check], None],
     progress: Callable[[str], None],
@@ -58,20 +59,16 @@ def run_gpu_test(
         redactor = gpu_archive.redactor_for(os.environ, nodes.token)
         drop_job_settings()
 
-        def prepare() -> None:
-            gpu_archive.describe_machine(nodes.folder / f"node-{nodes.index}", redactor, limit)
-            nodes.announce_gpus()
-
         if nodes.index:
             # An error here would end the submitted job, while node 0 writes the archive.
             with contextlib.suppress(GpuTestStopped):
-                prepare()
+                nodes.prepare(redactor)
                 nodes.follow()
             return None
 
-        test = GpuTest(nodes, limit, state_mb, progress)
+        test = GpuTest(nodes, limit, progress, state_mb=state_mb, kills_wait=kills_wait)
         try:
-            prepare()
+            nodes.prepare(redactor)
             for check in test.run():
                 add(check)
         except GpuTestStopped as stop:
@@ -79,7 +76,7 @@ def run_gpu_test(
             add(Check("completion", "failed", f"{stop} ({test.stage})", fix))
         except Exception:  # the logs so far are needed most when the test itself fails
             add(Check("completion", "failed", traceback.format_exc(), "report this as a bug"))
-        for check in test.not_run(checks):
+        for check in test.conclusion(checks):
             add(check)
 
         nodes.release()

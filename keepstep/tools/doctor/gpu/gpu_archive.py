@@ -3,51 +3,36 @@
 from __future__ import annotations
 
 import contextlib
-import importlib.metadata
 import json
 import os
-import platform
-import re
-import subprocess
 import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from keepstep import __version__
 from keepstep.agent.diagnostics.bundle import Archive
 from keepstep.agent.logs.redact import Redactor
 from keepstep.errors import UsageError
 from keepstep.inputs.files import read_bytes
 from keepstep.inputs.limits import MAX_PEM_BYTES
 from keepstep.inputs.secret_values import is_secret_name
-from keepstep.tools.doctor.gpu.time_limit import GpuTestLimit
 from keepstep.wire.transport.auth import read_token
 
 MAX_FILE_BYTES = 512 << 10
 MAX_TEXT_BYTES = 100 << 20
 MAX_ARCHIVE_BYTES = 20_000_000  # GitHub accepts attachments of 25 MB
 PACKING_S = 10.0  # Slurm kills a cancelled job after 30 s by default
-COMMANDS_S = 20.0
 
-_COMMANDS = {
-    "gpus.txt": ("nvidia-smi", "-q"),
-    "topology.txt": ("nvidia-smi", "topo", "-m"),
-    "rdma.txt": ("ibv_devinfo",),
-    "cpus.txt": ("lscpu",),
-    "limits.txt": ("cat", "/proc/self/limits", "/proc/meminfo"),
-    "nccl.conf.txt": ("cat", "/etc/nccl.conf"),
-}
-_VARIABLES = re.compile(r"(NCCL|TORCH|PYTORCH|CUDA|CUBLAS|NVIDIA|GLOO|UCX|FI|OFI|LD)_")
-_PACKAGES = re.compile(r"torch|nvidia|nccl|cuda|triton|transformer.engine|numpy", re.IGNORECASE)
 # The most useful files come first. Only these are packed, which leaves out token files and all that is not text.
 _PATTERNS = (
     "*.stacks.txt",
+    "node-*/gpu-events.jsonl",
     "node-0/*",
     "*.console.txt",
     "*.status.json",
     "*.ledger.jsonl",
     "node-*/*",
+    "node-*/after-*/*",
     "*/logs/*.stderr",
     "*/logs/*.stdout",
     "*/logs/*.log",
@@ -71,41 +56,6 @@ def redactor_for(environ: Mapping[str, str], token: str) -> Redactor:
     redactor = Redactor(*secrets, *(json.dumps(secret)[1:-1] for secret in secrets))
     redactor.learn(environ)
     return redactor
-
-
-def describe_machine(folder: Path, redactor: Redactor, limit: GpuTestLimit) -> None:
-    """Write this machine's versions, variables and topology into `folder`. Raises OSError or GpuTestStopped."""
-    folder.mkdir(exist_ok=True)
-    packages = (package.metadata for package in importlib.metadata.distributions())
-    versions = {
-        "keepstep": __version__,
-        "python": platform.python_version(),
-        "system": platform.platform(),
-        "host": platform.node(),
-        "uid": os.geteuid(),
-        "packages": {row["Name"]: row["Version"] for row in packages if _PACKAGES.search(row["Name"] or "")},
-    }
-    (folder / "versions.json").write_text(json.dumps(versions, indent=1))
-    variables = [f"{name}={value}\n" for name, value in sorted(os.environ.items()) if _VARIABLES.match(name)]
-    (folder / "variables.txt").write_bytes(redactor.clean(os.fsencode("".join(variables))))
-
-    children = {}
-    try:
-        for name, command in _COMMANDS.items():
-            with (folder / name).open("w") as out:
-                try:
-                    children[name] = subprocess.Popen(
-                        command, stdin=subprocess.DEVNULL, stdout=out, stderr=out
-                    )
-                except OSError as error:
-                    out.write(f"cannot run {command[0]}: {error.strerror}\n")
-        limit.wait(lambda: all(child.poll() is not None for child in children.values()), COMMANDS_S)
-    finally:
-        for name, child in children.items():
-            if child.poll() is None:
-                child.kill()  # without a wait, because a faulty driver can keep it from exiting
-                with (folder / name).open("a") as out:
-                    out.write("\nThe command did not finish.\n")
 
 
 def write_archive(out: Path, folder: Path, report: Mapping[str, Any], redactor: Redactor) -> int:

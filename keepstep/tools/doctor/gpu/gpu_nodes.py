@@ -6,9 +6,11 @@ the others start the jobs that it announces. They exchange small files in the te
 | File | Writer | Content |
 |---|---|---|
 | `gpus-NODE` | Each node | Its number of GPUs, or the driver's error |
+| `ready-NODE` | Each node | Its `NodeReport` before the first job |
+| `error-NODE` | Each node | Its first `GpuEvent` that stops the test, as soon as it is seen |
 | `start-N` | Node 0 | Job N and its port, or null after the last job |
 | `end-N` | Node 0 | Whether job N is stuck |
-| `ended-N-NODE` | Each node | Nothing: its processes are gone, and its stacks are written |
+| `ended-N-NODE` | Each node | Its `NodeReport`, once its processes are gone and its stacks and state are written |
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from keepstep.agent.logs.redact import Redactor
 from keepstep.agent.workers.cleanup import remove_stale
 from keepstep.config.addresses import Endpoint
 from keepstep.config.auth import TOKEN_VARIABLE
@@ -31,27 +34,29 @@ from keepstep.config.gpu_count import visible_gpus
 from keepstep.errors import KeepstepError, UsageError, in_short
 from keepstep.ledger.rundir import RunDirectory, new_token, write_private
 from keepstep.ledger.store import LedgerReader
-from keepstep.tools.doctor.gpu.stuck_processes import abort_with_stacks
+from keepstep.tools.doctor.gpu.gpu_watch import ANSWER_S, GpuWatch
+from keepstep.tools.doctor.gpu.machine import COMMANDS_S, describe_machine, describe_state
+from keepstep.tools.doctor.gpu.node_results import GpuEvent, NodeReport
+from keepstep.tools.doctor.gpu.stuck_processes import DUMPS_S, abort_with_stacks
 from keepstep.tools.doctor.gpu.time_limit import GpuTestLimit, poll
 from keepstep.tools.local_job import JobFailed, LaunchedJob
 from keepstep.wire.transport.tls import TlsFiles
 
 INHERITED_SETTINGS = ("KEEPSTEP_PRELOAD", "KEEPSTEP_STATE_TRANSPORT", "KEEPSTEP_TIMEOUTS")
-EXIT_S = 5.0
-OTHER_NODES_S = 8.0
+EXIT_S = 15.0
+OTHER_NODES_S = EXIT_S + DUMPS_S + COMMANDS_S + ANSWER_S
 _JOB_ENVIRONMENT = {
     "KEEPSTEP_CONFIG": os.devnull,
-    "KEEPSTEP_SOURCES": "none",
-    "KEEPSTEP_DASHBOARD": "off",
-    "KEEPSTEP_DRILL_INTERVAL": "0",  # a drill would pause the timed steps
-    "KEEPSTEP_TAKEOVER_TIMEOUT": "0",  # node 0 reads the ledger
-    "KEEPSTEP_DRAIN_GRACE": "0",
-    "KEEPSTEP_SHUTDOWN_TIMEOUT": "3",
+    "KEEPSTEP_DRAIN_GRACE": "0",  # all nodes end a job at once, so its ranks have nowhere to migrate
     "CUBLAS_WORKSPACE_CONFIG": ":4096:8",
     "PYTHONFAULTHANDLER": "1",
     "NCCL_DEBUG": "INFO",
     "NCCL_DEBUG_SUBSYS": "INIT,BOOTSTRAP,ENV,GRAPH",  # others log each collective
 }
+
+
+class FabricError(Exception):
+    """A node has seen an error after which the test must leave the GPUs alone."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,15 +95,21 @@ class GpuTestNodes:
         suffix = hmac.digest(self.token.encode(), repr(attempt).encode(), "sha256").hex()[:8]
         self.folder = log_dir.resolve() / f"doctor-gpu-{suffix}"
         self._messages = self.folder / "messages"
+        self._own_folder = self.folder / f"node-{self.index}"
+        self._watch = GpuWatch(self._own_folder / "gpu-events.jsonl", self._announce_error)
         try:
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._messages.mkdir(exist_ok=True)
         except OSError as error:
             raise UsageError(f"cannot write to --log-dir {log_dir}: {in_short(error)}") from None
 
-    def announce_gpus(self) -> None:
-        """Count this node's GPUs in the background, because a faulty driver may never answer."""
+    def prepare(self, redactor: Redactor) -> None:
+        """Describe this node, start to watch its GPUs, and announce them. Raises OSError or GpuTestStopped."""
+        describe_machine(self._own_folder, redactor, self._limit.wait)
+        self._watch.start()
+        self._send(f"ready-{self.index}", asdict(self._watch.report(self._limit.wait)))
 
+        # In the background, because a faulty driver may never answer.
         def count() -> None:
             try:
                 self._send(f"gpus-{self.index}", visible_gpus())
@@ -122,10 +133,35 @@ class GpuTestNodes:
             raise JobFailed(f"the nodes have different numbers of visible GPUs: {counts}")
         return int(counts[0])
 
+    def reports(self) -> list[NodeReport]:
+        """Return the newest report of each node that has sent one."""
+        sent = self._sent()
+        prefixes = [*(f"ended-{number}" for number in reversed(range(self._job_number))), "ready"]
+        newest = (
+            next((name for prefix in prefixes if (name := f"{prefix}-{node}") in sent), None)
+            for node in range(self.count)
+        )
+        return [NodeReport.of_json(self._read(name)) for name in newest if name]
+
+    def silent_nodes(self) -> list[int]:
+        """Return the nodes that have not reported after the last job."""
+        return self._nodes_without(f"ended-{self._job_number - 1}" if self._job_number else "ready")
+
+    def fabric_error(self) -> GpuEvent | None:
+        """Return the first error that stops the test, on any node."""
+        events = [GpuEvent(**self._read(name)) for name in self._sent() if name.startswith("error-")]
+        return min(events, key=lambda event: event.time_s, default=None)
+
+    def check_fabric(self) -> None:
+        """Raise FabricError if a node has seen one."""
+        if self.fabric_error() is not None:
+            raise FabricError
+
     @contextlib.contextmanager
     def running(self, plan: GpuJobPlan) -> Iterator[LaunchedJob]:
-        """Run a job on all nodes, from node 0. If the block raises, the job counts as stuck."""
+        """Run a job on all nodes, from node 0. The job counts as stuck if the block raises, except for FabricError."""
         self._limit.check()
+        self.check_fabric()
         number = self._job_number
         self._job_number += 1
         with socket.socket() as probe:
@@ -137,16 +173,20 @@ class GpuTestNodes:
             try:
                 yield job
                 is_stuck = False
+            except FabricError:
+                is_stuck = False  # a job that still runs can end its collectives first
+                raise
             finally:
                 if status := job.status():
                     (self.folder / f"{plan.name}.status.json").write_text(json.dumps(status, indent=1))
                 self._send(f"end-{number}", is_stuck)
                 self._end(job, number, is_stuck=is_stuck)
                 _export_ledger(job.run_dir)
-                poll(lambda: not self._nodes_without(f"ended-{number}"), OTHER_NODES_S)
+                self._limit.wait_in_cleanup(lambda: not self.silent_nodes(), OTHER_NODES_S)
 
     def release(self) -> None:
-        """Tell the other nodes that no job follows."""
+        """Tell the other nodes that no job follows, and stop watching the GPUs."""
+        self._watch.close()
         with contextlib.suppress(OSError):  # they have their own time limit
             self._send(f"start-{self._job_number}", None)
 
@@ -166,7 +206,7 @@ class GpuTestNodes:
         if self.count > 1:
             endpoint = Endpoint(os.environ["MASTER_ADDR"], port)
             placement = [f"--nnodes={self.count}", f"--node-rank={self.index}", f"--rdzv-endpoint={endpoint}"]
-        return LaunchedJob(
+        job = LaunchedJob(
             plan.module,
             plan.arguments,
             module=True,
@@ -177,18 +217,24 @@ class GpuTestNodes:
             placement=placement,
             console_name=f"{plan.name}.node-{self.index}",
         )
+        self._watch.begin_job(plan.name, job.console_path)
+        return job
 
     def _end(self, job: LaunchedJob, number: int, *, is_stuck: bool) -> None:
         if not is_stuck:
             job.terminate()
-            poll(lambda: job.exit_code is not None, EXIT_S)
+            self._limit.wait_in_cleanup(lambda: job.exit_code is not None, EXIT_S)
         if processes := job.processes():
             stacks = abort_with_stacks(processes)
             poll(lambda: job.exit_code is not None, 1.0)
             remove_stale()  # the agent could not free its shared memory
             path = self.folder / f"{job.run_dir.name}.node-{self.index}.stacks.txt"
             path.write_text(stacks, errors="replace")
-        self._send(f"ended-{number}-{self.index}", None)
+        describe_state(self._own_folder / f"after-{job.run_dir.name}", self._limit.wait_in_cleanup)
+        self._send(f"ended-{number}-{self.index}", asdict(self._watch.report(self._limit.wait_in_cleanup)))
+
+    def _announce_error(self, event: GpuEvent) -> None:
+        self._send(f"error-{self.index}", asdict(event))
 
     def _send(self, name: str, value: object) -> None:
         write_private(self._messages / name, json.dumps(value))
@@ -216,6 +262,7 @@ def drop_job_settings() -> None:
     for name in list(os.environ):
         if name.startswith(("KEEPSTEP_", "PET_", "TORCHELASTIC_")) and name not in INHERITED_SETTINGS:
             del os.environ[name]
+    os.environ.pop("CUDA_DEVICE_MAX_CONNECTIONS", None)  # the test runs with the default, and with 1
     os.environ.pop("NCCL_DEBUG_FILE", None)  # NCCL then writes to the workers' logs
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from keepstep.client.step_reports import RunReports
 from keepstep.core.text import size
+from keepstep.tools.cost.step_model import StepInputs, predict_step
 from keepstep.tools.doctor.host import Check
 
 RANKS_FOR_ORDER = 3  # a sum of two terms is the same in either order
@@ -15,7 +16,12 @@ HIGH_OVERHEAD = 0.10
 HIGH_SLOWDOWN = 0.25
 HIGH_GROWTH_BYTES = 256 << 20
 HIGH_COLLECTIVE_RATIO = 3.0
+# The model's times are those of another host, and the means of two runs differ by some noise.
+MODEL_FACTOR = 2.0
+STEP_NOISE = 0.01
+ONE_QUEUE_JOBS = ("fsdp-one-queue", "hsdp-one-queue")
 REPORT = "report this as a bug, and attach the archive"
+_NOT_PINNED = "a mirror's memory could not be pinned"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,12 +46,18 @@ class RunResult:
     """The timed steps of a job.
 
     Attributes:
-        step_s: The mean step time of the slowest rank.
+        step_s: The mean step time of the slowest rank, without the pauses for drills.
         peak_bytes: PyTorch's peak allocation on the fullest GPU.
         driver_bytes: The used memory of the fullest GPU as the driver sees it, with NCCL's buffers and all contexts.
         weights: A checksum of each rank's weights after these steps.
         shards: The number of ranks over which the model is sharded.
         has_one_queue: Whether all ranks had CUDA_DEVICE_MAX_CONNECTIONS=1.
+        gradient_bytes: The most gradients that a rank has.
+        mirrored_bytes: The most that a rank sent to a mirror per step.
+        network_bytes_per_s: The lowest rate at which a rank did so over TCP, if any did.
+        pinned_bytes: The most memory of mirrors that a rank has pinned.
+        pin_error: Why a rank could not pin it.
+        mirror_tcp_reason: Why a rank used TCP for a mirror on its own node.
     """
 
     step_s: float
@@ -54,17 +66,33 @@ class RunResult:
     weights: Sequence[float]
     shards: int
     has_one_queue: bool
+    gradient_bytes: int = 0
+    mirrored_bytes: float = 0.0
+    network_bytes_per_s: float | None = None
+    pinned_bytes: int = 0
+    pin_error: str = ""
+    mirror_tcp_reason: str = ""
 
     @classmethod
     def of_ranks(cls, rows: Sequence[Mapping[str, Any]]) -> RunResult:
         """Combine what the workload has written on each rank."""
+        steps = rows[0]["steps"]
+        counters = [row["counters"] for row in rows]
+        rates = [rank["mirrored_bytes"] / rank["network_s"] for rank in counters if rank["network_s"]]
         return cls(
-            step_s=max(row["step_s"] for row in rows),
+            # All ranks wait for the one that a drill pauses.
+            step_s=max(row["step_s"] for row in rows) - sum(rank["drill_s"] for rank in counters) / steps,
             peak_bytes=max(row["peak_bytes"] for row in rows),
             driver_bytes=max(row["driver_bytes"] for row in rows),
             weights=[row["weights"] for row in rows],
             shards=rows[0]["shards"],
             has_one_queue=all(row["variables"].get("CUDA_DEVICE_MAX_CONNECTIONS") == "1" for row in rows),
+            gradient_bytes=max(row["gradient_bytes"] for row in rows),
+            mirrored_bytes=max(rank["mirrored_bytes"] for rank in counters) / steps,
+            network_bytes_per_s=min(rates, default=None),
+            pinned_bytes=max(rank["pinned_bytes"] for rank in counters),
+            pin_error=max(rank["pin_error"] for rank in counters),
+            mirror_tcp_reason=max(rank["mirror_tcp_reason"] for rank in counters),
         )
 
 
@@ -84,6 +112,10 @@ class KillTrial:
     def is_recovered(self) -> bool:
         """Whether the ledger has exactly one recovery, which lost no step."""
         return [(row["resolution"], row["steps_lost"]) for row in self.incidents] == [("rebuilt", 0)]
+
+    @property
+    def figure_prefix(self) -> str:
+        return self.name.replace("-", "_")
 
     def ranks_in(self, key: str) -> set[int]:
         """Return the ranks that the incidents list under `key`."""
@@ -149,13 +181,14 @@ def exactness(baseline: RunReports, reports: RunReports, steps: int) -> Check:
     return Check("bit-exact", "ok", f"losses and weights equal the baseline in all {steps} steps")
 
 
-def transfer_rate(trials: Sequence[RecoveryTrial], *, fell_back: bool) -> Check:
+def transfer_rate(trials: Sequence[RecoveryTrial], reports: RunReports) -> Check:
     """Report the rate of full state transfers. Migrations pre-copy most state and are left out."""
     incidents = [incident for one in trials if one.name != "migration" for incident in one.incidents]
     total = sum(incident["transfer_bytes"] for incident in incidents)
     seconds = sum(incident["phases_s"]["transfer"] for incident in incidents)
     if not total or not seconds:
         return Check("state transfer", "failed", "no state was transferred")
+    fell_back = any(line.values["fell_back"] for lines in reports.lines.values() for line in lines)
     found = f"{size(total / seconds)}/s ({size(total)} in {seconds:.2f} s, including connection setup)"
     return Check(
         "state transfer",
@@ -166,33 +199,80 @@ def transfer_rate(trials: Sequence[RecoveryTrial], *, fell_back: bool) -> Check:
     )
 
 
-def overhead(protected_s: float, plain_s: float, prefix: str = "") -> Check:
-    """Compare the step times with and without protection. `prefix` starts the names of the check and its figures."""
+def overhead(protected_s: float, job: StepInputs, prefix: str = "") -> Check:
+    """Compare the step times with and without protection, and their difference with the model's.
+
+    `prefix` starts the names of the check and its figures.
+    """
+    plain_s = job.plain_step_s
     share = protected_s / plain_s - 1
+    prediction = predict_step(job)
+    predicted = prediction.added_s / plain_s
+    is_confirmed = predicted / MODEL_FACTOR - STEP_NOISE <= share <= predicted * MODEL_FACTOR + STEP_NOISE
+    found = (
+        f"{share:+.1%} ({1000 * protected_s:.1f} ms per step, {1000 * plain_s:.1f} ms unprotected); "
+        f"the model predicts {predicted:+.1%}, which this {'confirms' if is_confirmed else 'refutes'}\n"
+        f"predicted per step: {1000 * prediction.host_s:.1f} ms on the host"
+    )
+    if job.mirrored_bytes:
+        found += (
+            f", {1000 * prediction.kernels_s:.1f} ms of kernels and {1000 * prediction.wait_s:.1f} ms of waiting "
+            f"to mirror {size(round(job.mirrored_bytes))} at {'a measured' if job.network_bytes_per_s else 'an assumed'} "
+            f"{size(round(job.bytes_per_s))}/s, with {size(job.gradient_bytes)} of gradients that leave "
+            + ("at the commit barrier" if job.sends_at_barrier else "during backward")
+        )
+    else:
+        found += ", and no mirror"
+    figures = {
+        "step_s": protected_s,
+        "step_overhead": share,
+        "predicted_step_overhead": predicted,
+        "predicted_host_s": prediction.host_s,
+        "predicted_kernels_s": prediction.kernels_s,
+        "predicted_wait_s": prediction.wait_s,
+        "gradient_bytes": job.gradient_bytes,
+        "mirrored_bytes": job.mirrored_bytes,
+        "mirror_bytes_per_s": job.bytes_per_s,
+    }
     return Check(
         f"{prefix}step overhead".replace("_", " "),
         "warning" if share > HIGH_OVERHEAD else "ok",
-        f"{share:+.1%} ({1000 * protected_s:.1f} ms per step, {1000 * plain_s:.1f} ms unprotected)",
+        found,
         "short steps overstate it: raise --state-mb",
         figures={
-            f"{prefix}step_s": protected_s,
+            **{prefix + name: value for name, value in figures.items()},
             # Both modes compare DDP with the same run.
             f"{prefix.removeprefix('transparent_')}unprotected_step_s": plain_s,
-            f"{prefix}step_overhead": share,
         },
     )
 
 
-def costs(protected: RunResult, plain: RunResult, prefix: str = "") -> Iterator[Check]:
-    """Report a job's step time and GPU memory against torchrun's."""
-    yield overhead(protected.step_s, plain.step_s, prefix)
+def costs(protected: RunResult, plain: RunResult, layout: str, prefix: str = "") -> Iterator[Check]:
+    """Report a job's step time and memory against torchrun's. The job without a `prefix` is the model-aware one."""
+    job = StepInputs(
+        layout=layout,
+        is_model_aware=not prefix,
+        plain_step_s=plain.step_s,
+        gradient_bytes=protected.gradient_bytes,
+        mirrored_bytes=protected.mirrored_bytes,
+        network_bytes_per_s=protected.network_bytes_per_s,
+    )
+    yield overhead(protected.step_s, job, prefix)
     tensor_bytes = max(0, protected.peak_bytes - plain.peak_bytes)
     driver_bytes = max(0, protected.driver_bytes - plain.driver_bytes)
+    found = (
+        f"{size(driver_bytes)} per GPU as the driver sees it, on top of {size(plain.driver_bytes)}; "
+        f"{size(tensor_bytes)} in tensors at the peak"
+    )
+    if protected.pin_error:
+        found += f"; {_NOT_PINNED}: {protected.pin_error}"
+    elif protected.mirrored_bytes:
+        found += f"; {size(protected.pinned_bytes)} of a mirror's host memory is pinned"
     yield Check(
         f"{prefix}extra memory".replace("_", " "),
-        "ok",
-        f"{size(driver_bytes)} per GPU as the driver sees it, on top of {size(plain.driver_bytes)}; "
-        f"{size(tensor_bytes)} in tensors at the peak",
+        "failed" if protected.pin_error else "ok",
+        found,
+        REPORT,
         figures={f"{prefix}extra_device_bytes": tensor_bytes, f"{prefix}extra_driver_bytes": driver_bytes},
     )
 
@@ -210,7 +290,7 @@ def _transparent_recovery(trial: KillTrial) -> Check:
         found = "; ".join(f"{row['reason']} ({row['resolution']})" for row in trial.incidents)
         return Check(name, "failed", found or "no incident was recorded", REPORT)
     seconds = trial.incidents[0]["total_s"]
-    figures = {f"{trial.name}_kill_s": seconds}
+    figures = {f"{trial.figure_prefix}_kill_s": seconds}
     found = f"rank {trial.rank} was replaced in {seconds:.1f} s"
     if trial.before.weights != trial.plain_before.weights:
         found += ", but that is not known to be exact: the weights differed from torchrun's before the kill"
@@ -223,7 +303,7 @@ def _transparent_recovery(trial: KillTrial) -> Check:
         found += ", but the final weights differ from torchrun's"
         return Check(name, "failed", found, f"unless the summation order changed, {REPORT}", figures)
     found += ", and the final weights equal torchrun's"
-    if trial.name == "hsdp" and trial.after.shards == 1:
+    if trial.name.startswith("hsdp") and trial.after.shards == 1:
         found += "; each replica had one shard, since more need an even number of at least 4 GPUs"
     return Check(name, "ok", found, figures=figures)
 
@@ -240,21 +320,25 @@ def _after_recovery(trial: KillTrial) -> Check:
         f"and {size(before.driver_bytes)} before",
         f"if nothing else used these machines, {REPORT}",
         figures={
-            f"{trial.name}_recovered_step_s": after.step_s,
-            f"{trial.name}_driver_growth_bytes": growth_bytes,
+            f"{trial.figure_prefix}_recovered_step_s": after.step_s,
+            f"{trial.figure_prefix}_driver_growth_bytes": growth_bytes,
         },
     )
 
 
-def mirror(trial: KillTrial, *, fell_back: bool) -> Check:
-    """Check in the ledger that the killed rank's state came from its mirror."""
+def mirror(trial: KillTrial) -> Check:
+    """Check in the ledger that the killed rank's state came from its mirror, and in the ranks' counters how."""
     if not trial.is_recovered or trial.rank not in trial.ranks_in("rebuilt_from_mirrors"):
         return Check("mirror", "failed", f"rank {trial.rank} was not recovered from its mirror", REPORT)
     node = trial.incidents[0]["rebuilt_from_mirrors"][str(trial.rank)]
     found = f"rank {trial.rank} was rebuilt from its mirror on {node}"
-    if fell_back:
-        found += ", but a mirror used TCP instead of shared memory"
-    return Check("mirror", "warning" if fell_back else "ok", found, "the workers' logs say why")
+    if error := trial.before.pin_error or trial.after.pin_error:
+        return Check("mirror", "failed", f"{found}, but {_NOT_PINNED}: {error}", REPORT)
+    if reason := trial.before.mirror_tcp_reason or trial.after.mirror_tcp_reason:
+        return Check(
+            "mirror", "warning", f"{found}, but a mirror used TCP instead of shared memory: {reason}"
+        )
+    return Check("mirror", "ok", found)
 
 
 def restart_in_place(trials: Sequence[KillTrial]) -> Check:
@@ -265,7 +349,7 @@ def restart_in_place(trials: Sequence[KillTrial]) -> Check:
         restarted = trial.ranks_in("restarted_in_place") if trial.is_recovered else set()
         if others := sorted(survivors - restarted):
             return Check(name, "failed", f"not confirmed for ranks {others} in {trial.name}", REPORT)
-    jobs = " and ".join(trial.name for trial in trials)
+    jobs = ", ".join(trial.name for trial in trials)
     return Check(name, "ok", f"all survivors restarted on their own GPUs in {jobs}")
 
 
@@ -277,7 +361,7 @@ def one_queue(trials: Sequence[KillTrial]) -> Check:
         for trial in trials
         if trial.is_recovered and trial.before.has_one_queue and trial.after.has_one_queue
     }
-    if others := sorted({"fsdp", "hsdp"} - passed):
+    if others := sorted(set(ONE_QUEUE_JOBS) - passed):
         return Check(name, "failed", f"not confirmed for {' and '.join(others)}", REPORT)
     return Check(name, "ok", "fsdp and hsdp recovered with CUDA_DEVICE_MAX_CONNECTIONS=1")
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -16,6 +17,7 @@ import psutil
 
 from keepstep.agent.diagnostics import stacks
 from keepstep.agent.workers import procfs
+from keepstep.core.worker.standstill import QUIET_S
 from keepstep.tools.doctor.gpu.time_limit import poll
 
 DUMPS_S = 8.0  # for all processes together
@@ -31,6 +33,8 @@ def abort_with_stacks(processes: Sequence[psutil.Process]) -> str:
     try:
         # A process that ran on would show its reaction to a peer's death, instead of where it was stuck.
         _signal_all(processes, signal.SIGSTOP)
+        # The GPUs finish what is queued. A death during an NVLink transfer could fault the fabric.
+        time.sleep(QUIET_S)
         # Children go first, because some are killed when their parent dies.
         for process in sorted(sections, key=_depth, reverse=True):
             with contextlib.suppress(psutil.Error, OSError):

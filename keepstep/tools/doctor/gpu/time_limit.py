@@ -10,6 +10,7 @@ from types import FrameType
 
 POLL_S = 0.2
 CLEANUP_S = 45.0  # for taking stacks, ending a job on all nodes and writing the archive
+HURRIED_S = 3.0  # Slurm kills a cancelled job after 30 s by default
 JOB_SHARE = 1 / 3  # so that a job that hangs leaves time for the others
 
 
@@ -18,7 +19,7 @@ class GpuTestStopped(Exception):  # noqa: N818  # an outcome rather than a bug
 
 
 class GpuTestLimit:
-    """Decides when the test must stop. Every wait of the test goes through `wait`."""
+    """Decides when the test must stop. Every long wait of the test goes through it."""
 
     def __init__(self, limit_s: float) -> None:
         self.limit_s = limit_s
@@ -30,11 +31,16 @@ class GpuTestLimit:
     def elapsed_s(self) -> float:
         return time.monotonic() - self._started_s
 
+    @property
+    def is_stopped(self) -> bool:
+        """Whether only the cleanup may still run."""
+        return self.signal is not None or self.elapsed_s > self.limit_s - CLEANUP_S
+
     def check(self) -> None:
         """Raise GpuTestStopped if only the cleanup may still run."""
         if self.signal is not None:
             raise GpuTestStopped(f"the test was interrupted by {self.signal.name}")
-        if self.elapsed_s > self.limit_s - CLEANUP_S:
+        if self.is_stopped:
             raise GpuTestStopped(f"the test reached its time limit of {self.limit_s:.0f} s")
 
     def wait(self, condition: Callable[[], object], timeout_s: float) -> bool:
@@ -45,6 +51,11 @@ class GpuTestLimit:
             return condition()
 
         return poll(checked, timeout_s)
+
+    def wait_in_cleanup(self, condition: Callable[[], object], timeout_s: float) -> bool:
+        """Like `wait`, but a test that is stopped waits for at most `HURRIED_S` more, and does not raise."""
+        poll(lambda: condition() or self.is_stopped, timeout_s)
+        return poll(condition, HURRIED_S if self.is_stopped else 0.0)
 
     @contextlib.contextmanager
     def catching_signals(self) -> Iterator[None]:

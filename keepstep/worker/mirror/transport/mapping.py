@@ -12,6 +12,7 @@ import torch
 from keepstep.wire.memory import mirror_memory
 from keepstep.wire.memory.mirror_memory import WINDOW_BYTES, RequestFile
 from keepstep.wire.mirrors import MirrorExtent, MirrorFile
+from keepstep.worker.process.counters import COUNTERS
 from keepstep.worker.process.cuda_graphs import tolerate_graph_capture
 from keepstep.worker.transfer.same_host import addresses
 
@@ -77,9 +78,11 @@ class MirrorMapping:
                     _register(self._windows[index])
                 except OSError as error:
                     self._can_pin = False
+                    COUNTERS.pin_error = str(error)
                     self._warn(f"the mirror's memory cannot be pinned, which costs an extra copy: {error}")
                     return False
                 self._pinned[index] = device
+                COUNTERS.pinned_bytes += WINDOW_BYTES
         return True
 
     def was_freed(self) -> bool:

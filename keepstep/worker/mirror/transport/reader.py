@@ -19,6 +19,7 @@ from keepstep.wire.mirrors import MirrorEntry, MirrorGet, MirrorRelease, MirrorR
 from keepstep.wire.transport.bulk import BulkConnection
 from keepstep.worker.mirror.transport.bodies import LARGE_BYTES, copy_bytes, is_intact, new_buffer
 from keepstep.worker.mirror.transport.writer import MirrorError, receive_reply
+from keepstep.worker.process.counters import COUNTERS
 from keepstep.worker.tensors.buffers import memory_of
 
 FAILURES = (OSError, ValueError, KeepstepError)
@@ -93,6 +94,7 @@ class MirrorReader:
             else:
                 return body
         if reason := self._unshared_reason:
+            COUNTERS.mirror_tcp_reason = reason
             self._warn(
                 f"the mirror on {self.node} is read over TCP, which is slower than shared memory: {reason}"
             )

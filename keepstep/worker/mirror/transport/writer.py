@@ -30,6 +30,7 @@ from keepstep.worker.mirror.transport.bodies import (
 )
 from keepstep.worker.mirror.transport.delay import MirrorTraffic
 from keepstep.worker.mirror.transport.mapping import MirrorMapping
+from keepstep.worker.process.counters import COUNTERS
 
 MAX_QUEUED = 65_536
 DATA_CONNECTIONS = 4  # or one per rail, if that is more
@@ -265,6 +266,7 @@ class MirrorWriter:
             except OSError as error:
                 reason = f"the rank cannot open the agent's memory through /proc or its socket ({error})"
         if reason is not None:
+            COUNTERS.mirror_tcp_reason = reason
             self._warn(f"the mirror on {self.node} uses TCP, which is slower than shared memory: {reason}")
 
     def _start_data_threads(self, opened: MirrorReply) -> None:
@@ -366,6 +368,9 @@ class MirrorWriter:
             now_s = clock.running_s()
             self.traffic.add_request(body.size_bytes, now_s - began_s)
             self.traffic.sending_s += now_s - self._measured_until_s
+            COUNTERS.mirrored_bytes += body.size_bytes
+            if not self.shares_memory:
+                COUNTERS.network_s += now_s - self._measured_until_s
             self._measured_until_s = now_s
             self._acknowledge(request.ticket, reply)
 

@@ -15,6 +15,7 @@ import torch
 
 from keepstep import clock
 from keepstep.wire.transport.tls import TlsFiles
+from keepstep.worker.process.counters import COUNTERS
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors.checksums import checksums
 from keepstep.worker.transfer import TransferManifest
@@ -120,6 +121,7 @@ def fetch(
         return set()
     tensors = [on_device[piece] for piece in pieces]
     if failure := _copy(session, on_chunk, target).receive(tensors):
+        COUNTERS.has_transfer_fallen_back = True
         session.log(f"warning: the NCCL state transfer failed ({failure}); falling back to TCP")
         return set()
     size_mb = sum(tensor.nbytes for tensor in tensors) / 1e6

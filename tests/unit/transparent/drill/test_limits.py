@@ -17,6 +17,7 @@ from keepstep.transparent.collectives.tap import Traffic
 from keepstep.transparent.drill import case, launcher, mirror_copy, outcome, room, source
 from keepstep.transparent.drill.recording import CollectiveRecorder
 from keepstep.transparent.drill.stall import StallClock
+from keepstep.worker.process.counters import COUNTERS
 from keepstep.worker.transfer import StateServer, TensorSpec, TransferManifest
 
 MIB = 1 << 20
@@ -186,6 +187,14 @@ def test_a_rank_stops_copying_its_mirror_when_memory_runs_short(monkeypatch):
     with pytest.raises(room.NoRoomError, match="only 100 MiB"):
         mirror_copy.export(reader, Mock(), StallClock())
     assert reader.read.call_count == 1
+
+
+def test_a_stall_is_counted_for_the_gpu_test():
+    COUNTERS.start_interval()
+    clock = StallClock()
+    with clock.running():
+        clock.add(2.0)
+    assert COUNTERS.drill_s == clock.spent_s > 2.0
 
 
 def test_a_rank_frees_its_recording_when_memory_runs_short(monkeypatch):

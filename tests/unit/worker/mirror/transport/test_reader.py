@@ -16,6 +16,7 @@ from keepstep.wire.mirrors import MAX_MAPPED_ENTRIES, MirrorExtent
 from keepstep.worker.mirror.transport import reader as reader_module
 from keepstep.worker.mirror.transport.client import MirrorError
 from keepstep.worker.mirror.transport.reader import MAPPED_AHEAD, EntryPipeline
+from keepstep.worker.process.counters import COUNTERS
 from keepstep.worker.tensors.buffers import memory_of
 from tests.support.mirrors import mirror_nodes, socket_traffic
 from tests.support.waiting import wait_until
@@ -228,12 +229,14 @@ def test_killed_agent_fails_the_read():
     ],
 )
 def test_local_reader_says_why_it_uses_tcp(nodes, writer, monkeypatch, target, replacement, reason):
+    monkeypatch.setattr(COUNTERS, "mirror_tcp_reason", "")
     monkeypatch.setattr(target, replacement)
     with reading(nodes) as reader:
         assert read_each(reader) == ENTRIES
         wait_until(lambda: not pinned(nodes), WAIT_S)
     (warning,) = nodes.warnings
     assert "is read over TCP" in warning and reason in warning
+    assert reason in COUNTERS.mirror_tcp_reason
 
 
 def test_reader_can_change_to_tcp_halfway(nodes, reader, monkeypatch):

@@ -13,6 +13,7 @@ from keepstep.wire.memory import mirror_memory
 from keepstep.worker.mirror.transport import writer as writer_module
 from keepstep.worker.mirror.transport.bodies import HostBody
 from keepstep.worker.mirror.transport.staging import Staged, Stager
+from keepstep.worker.process.counters import COUNTERS
 from tests.support.mirrored_rank import Rank, WideNet
 from tests.support.mirrors import mirror_nodes, socket_traffic
 from tests.support.waiting import wait_until
@@ -121,11 +122,15 @@ def deny(*_):
     ],
 )
 def test_local_writer_says_why_it_uses_tcp(monkeypatch, target, replacement, reason):
+    monkeypatch.setattr(COUNTERS, "mirror_tcp_reason", "")
+    COUNTERS.start_interval()
     monkeypatch.setattr(target, replacement)
     with mirror_nodes("a", own="a") as nodes, writing(nodes) as writer:
         assert put(writer, "key", filled(7))
         (warning,) = nodes.warnings
         assert "uses TCP" in warning and reason in warning
+        assert reason in COUNTERS.mirror_tcp_reason
+        assert COUNTERS.mirrored_bytes == len(filled(7)) and COUNTERS.network_s > 0
         assert content(nodes) == {"a": {"key": filled(7)}}
 
 
