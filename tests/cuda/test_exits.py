@@ -12,6 +12,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
+import keepstep
+from keepstep.model_aware import doctor_workload
 from keepstep.tools.local_job import workers_of
 from keepstep.tools.prove.torchrun import record_under_torchrun
 from keepstep.wire.memory.shared_memory import WorkerSegment, segment_path
@@ -77,12 +79,13 @@ def test_survivors_restart_or_abort_after_their_transfers(stub, causes, mode):
     assert not causes(), job.output
     assert_lossless(stub, mode, job)
     [incident] = job.ledger("incident_closed")
+    assert job.worker_log().count("NCCL may be using NVLS") == (0 if mode == "transparent" else 2)
     assert sorted(incident.get("restarted_in_place", ())) == ([0, 1] if mode == "transparent" else [])
 
 
 @MODES
 def test_rank_with_an_exception_is_replaced_after_its_transfers(stub, causes, mode):
-    job = run(stub, mode, "exception")
+    job = run(stub, mode, "exception", TEST_QUEUED="20")
     assert not causes(), job.output
     assert_lossless(stub, mode, job)
 
@@ -105,6 +108,17 @@ def test_injected_kill_follows_the_queued_transfers(stub, causes, mode):
     job = run(stub, mode, "queued", "rank=1,step=5,at=forward,wait=yes")
     assert not causes(), job.output
     assert_lossless(stub, mode, job)
+
+
+def test_script_does_not_run_on_while_its_rank_waits_to_exit(stub, causes):
+    job = run(stub, "model-aware", "thread", "rank=1,step=5,at=forward,wait=yes")
+    assert job.ledger("incident_closed") and not (job.run_dir / "ran-on").exists(), job.output
+
+
+def test_abort_does_not_release_a_queued_transfer_into_the_next_abort(stub, causes):
+    job = run(stub, "model-aware", "behind")
+    assert not causes(), job.output
+    assert_lossless(stub, "model-aware", job)
 
 
 def test_injected_kill_hits_a_transfer_on_request(stub, causes):
@@ -159,6 +173,24 @@ def test_kill_command_waits_for_the_transfers(tmp_path, causes, mode):
         assert job.exit_codes() == [0], job.output
     assert not causes(), job.output
     assert [incident["steps_lost"] for incident in job.ledger("incident_closed")] == [0]
+
+
+def kill_as_doctor_does():
+    keepstep.init("auto")
+    data = torch.zeros(1, device="cuda")
+    control.prolong_transfers(0.25)
+    works = [dist.all_reduce(data, async_op=True) for _ in range(8)]
+    results = Path(os.environ["KEEPSTEP_RUN_DIR"])
+    if dist.get_rank() == 1:
+        (results / "kill-1").touch()
+        doctor_workload.inject_requested_fault(results, 1)
+    works[-1].wait()
+    signal.pause()
+
+
+def test_doctors_workload_kills_its_victim_after_the_transfers(stub, causes):
+    job = stub.run(kill_as_doctor_does, options=GIVES_UP)
+    assert not causes() and "worker 1 was killed by SIGKILL" in job.output, job.output
 
 
 def test_migration_faults_no_peer(stub, causes):

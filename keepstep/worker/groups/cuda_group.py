@@ -239,7 +239,7 @@ class NcclGroup:
         except RuntimeError:
             fabric.check_device()
             raise
-        fabric.note_launch(work)
+        fabric.note_launch(work, self)
         return work
 
     def launch_untracked(self, call: RawCall) -> Any:
@@ -372,7 +372,7 @@ class NcclGroup:
         for call in calls:
             call.work.native, call.work.reached = native, reached
             call.work.is_message = call.name in _MESSAGES
-            self._fabric.note_launch(call.work)
+            self._fabric.note_launch(call.work, self)
             if call.name not in (*_MESSAGES, *_ROOTED):
                 self._connected_operations.add(call.name)
         if may_connect:

@@ -7,6 +7,7 @@ therefore marked as aborting before any abort, and only work that was seen compl
 from __future__ import annotations
 
 import contextlib
+import functools
 import threading
 import time
 import weakref
@@ -84,7 +85,9 @@ class NcclFabric(GlooFabric):
         )
         self._connecting_gloo: set[str] = set()  # the names of those groups
         self._aborted_flag: torch.Tensor | None = None
-        self._launched: weakref.WeakKeyDictionary[DeviceWork, None] = weakref.WeakKeyDictionary()  # in order
+        # In order, each with the id of its group. A reference would delay the group's destructor.
+        self._launched: weakref.WeakKeyDictionary[DeviceWork, int] = weakref.WeakKeyDictionary()
+        self._blocking_groups: set[int] = set()  # the ids of those whose operations the GPU was last seen in
 
     def add_group(
         self,
@@ -184,8 +187,8 @@ class NcclFabric(GlooFabric):
 
     # ---- progress -------------------------------------------------------------------------------
 
-    def note_launch(self, work: DeviceWork) -> None:
-        self._launched[work] = None
+    def note_launch(self, work: DeviceWork, group: object) -> None:
+        self._launched[work] = id(group)
 
     def is_connecting(self) -> bool:
         """Return whether a communicator is being created, or waits for its members."""
@@ -227,6 +230,7 @@ class NcclFabric(GlooFabric):
         works = (reference() for reference in self._launched.keyrefs())
         # The sample keeps these handles alive, since the script may drop them after a failure.
         reached = {work: work.reached.query() for work in works if work and not work.has_left_gpu()}
+        self._blocking_groups = {self._launched[work] for work, is_reached in reached.items() if is_reached}
         # A receive may be posted long before its send, while the GPU computes its way to other collectives.
         has_reached = any(is_reached and not work.is_message for work, is_reached in reached.items())
         has_reached |= bool(reached) and all(reached.values())
@@ -327,7 +331,14 @@ class NcclFabric(GlooFabric):
             for destroy in list(self.graph_destroyers.values()):
                 destroy()
 
-        calls: list[Callable[[], None]] = [group.abort for group in self.groups]
+        def abort(group: NcclGroup) -> None:
+            # This abort lets the GPU go on to the collectives of other groups. Unless those are aborted by then,
+            # on all ranks, they begin a transfer that their own abort interrupts.
+            if id(group) in self._blocking_groups and len(self.groups) > 1:
+                time.sleep(ABORT_DELAY_S)
+            group.abort()
+
+        calls: list[Callable[[], None]] = [functools.partial(abort, group) for group in self.groups]
         # An abort waits until the graphs are destroyed. That waits for a blocked replay, which only the abort ends.
         if self.graph_destroyers:
             calls.append(destroy_graphs)

@@ -69,6 +69,10 @@ class CollectiveSampler:
         """Whether the end of this process could fault other GPUs."""
         return bool(self._generations)
 
+    def is_watching(self, communicators: SampledCommunicators) -> bool:
+        """Return whether communicators have begun to connect, and are not released yet."""
+        return communicators in self._generations
+
     def watch(self, communicators: SampledCommunicators) -> None:
         """Sample communicators of the current generation until `release`. Call before they first connect."""
         with self._lock:

@@ -94,6 +94,8 @@ class Monitor:
         session, fabric = self._session, self._fabric
         while not fabric.may_abort():
             time.sleep(DEFERRED_POLL_S)
+        # Without a failure or a migration, or once the job has finished, the process is about to exit.
+        will_reconnect = sampler.is_watching(fabric) and session.groups.aborted and not session.released
         sampler.release(fabric)
         if may_hold_communicators():
             # Such a job cannot recover, so the process is about to exit. An abort would wait for the script's
@@ -103,7 +105,7 @@ class Monitor:
         if fabric.device.index is not None:
             with contextlib.suppress(RuntimeError):  # the check after the abort reports a failed device
                 select_gpu(fabric.device)
-                if session.groups.aborted and not session.released:  # else the process is about to exit
+                if will_reconnect:
                     _warn_of_nvls(session, fabric.device)
         limit_s = timeout_s(session, "abort")
         # An abort frees memory and ends with a wait for the whole device, either of which invalidates a capture.

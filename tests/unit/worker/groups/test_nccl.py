@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 
 from keepstep.model_aware.api import Run
+from keepstep.worker.groups import nccl
 from keepstep.worker.groups.backend_names import NcclRequest
 from keepstep.worker.groups.cuda_group import CommunicatorSetupError, NcclGroup
 from keepstep.worker.groups.gloo import GlooFabric
@@ -65,3 +66,21 @@ def test_unseen_collectives_need_a_capture_and_a_lent_communicator(
     if has_lent:
         cuda_graphs.note_lent_communicator()
     assert cuda_graphs.may_hold_communicators() == may_hold
+
+
+def test_group_that_blocks_the_gpu_is_aborted_after_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(nccl, "select_gpu", Mock())
+    monkeypatch.setattr(nccl, "run_concurrently", lambda calls, gives_up: [call() for call in calls])
+    events = Mock()
+    monkeypatch.setattr(nccl, "time", events)
+    fabric = nccl.NcclFabric("127.0.0.1", torch.device("cuda", 0))
+    fabric.groups = [events.queued, events.blocking]
+    works = [
+        Mock(has_left_gpu=lambda: False, reached=Mock(query=lambda value=value: value))
+        for value in (False, True)
+    ]
+    for work, group in zip(works, fabric.groups, strict=True):
+        fabric.note_launch(work, group)
+    fabric.sample_collectives()
+    fabric.abort_communicators(5.0, 5.0)
+    assert [name for name, _, _ in events.mock_calls] == ["sleep", "queued.abort", "sleep", "blocking.abort"]

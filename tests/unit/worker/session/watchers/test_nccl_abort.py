@@ -2,7 +2,7 @@
 
 import contextlib
 import threading
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pytest
 
@@ -67,3 +67,19 @@ def test_capture_that_does_not_end_is_not_invalidated_by_an_abort(fabric, monkey
     monkeypatch.setattr(nccl_monitor, "between_captures", lambda limit_s: contextlib.nullcontext(False))
     assert exit_status(fabric) == EXIT_PEER_LOST
     fabric.abort_communicators.assert_not_called()
+
+
+@pytest.mark.parametrize(
+    ("capability", "enable", "is_released", "notices"),
+    [((9, 0), None, False, 1), ((9, 0), "0", False, 0), ((8, 0), None, False, 0), ((9, 0), None, True, 0)],
+)
+def test_survivor_names_nvls_once_if_nccl_may_use_it(
+    fabric, monkeypatch, capability, enable, is_released, notices
+):
+    monkeypatch.setattr(nccl_monitor, "nccl_settings", lambda: {"NCCL_NVLS_ENABLE": enable} if enable else {})
+    monkeypatch.setattr(nccl_monitor.torch.cuda, "get_device_capability", lambda device: capability)
+    monkeypatch.setattr(nccl_monitor.sampler, "is_watching", lambda fabric: True)
+    session = Mock(released=is_released)
+    for _ in range(2):
+        nccl_monitor.Monitor(session, fabric).run()
+    assert session.log.call_args_list == [call(nccl_monitor.NVLS_NOTICE)] * notices
