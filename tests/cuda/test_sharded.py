@@ -29,3 +29,8 @@ def test_recovery_from_a_mirror(lane: Lane, layout: str) -> None:
     )
     job = lane.assert_recovers(program, "rank=1,step=5,at=backward", "rank=0,step=10,at=after_gate")
     assert all(incident["rebuilt_from_mirrors"] for incident in job.ledger("incident_closed"))
+
+
+def test_migration_keeps_the_placements_of_gradients(lane: Lane) -> None:
+    flags = f"{LAYOUTS['llama']} --backend auto --until 24".split()
+    lane.assert_migrates((str(SCRIPT.with_name("sharded.py")), *flags), rank=1)

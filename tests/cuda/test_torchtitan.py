@@ -150,3 +150,29 @@ def test_gpt_oss_with_expert_parallelism_continues_exactly(tmp_path: Path) -> No
     first, _ = check_faults(tmp_path, titan("gpt_oss", tmp_path))
     assert {note["result"] for note in drill_results(first.run_dir)} == {"passed"}
     assert [incident["bit_exact"] for incident in first.incidents] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("recipe", "unverified"),
+    [
+        ("tensor_and_fsdp", "CUDA graph"),
+        ("pipeline_and_context", "CUDA graph"),
+        ("interleaved_pipeline_and_tensor", None),
+    ],
+)
+def test_parallel_llama_survives_a_kill_and_a_resume(
+    tmp_path: Path, recipe: str, unverified: str | None
+) -> None:
+    job = dataclasses.replace(titan(recipe, tmp_path), ranks=4, nodes=1, unverified=unverified)
+    baseline = run_baseline(tmp_path / "baseline", job)
+    stop = Stop(20, number=signal.SIGTERM, launcher_only=True)
+    first = run_protected(tmp_path / "first", job, [Drills(step=3), Kill(18, ranks=(3,)), stop])
+    assert not first.pending and not list(recovery_faults(first)), first.describe()
+    resumed = run_protected(tmp_path / "resumed", dataclasses.replace(job, spares=0), [], after=first)
+    assert_continues(baseline, first, resumed)
+    assert resumed.announcements[0].step > stop.step
+    assert "protection off" not in first.console + resumed.console, first.describe()
+    assert {note["result"] for note in drill_results(first.run_dir)} == {
+        "restore_only" if unverified else "passed"
+    }
+    assert loss_curve(resumed) == loss_curve(baseline)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
+import pytest
+
 from tests.transparent.harness import JobDescription, Kill, Stop, check, run_protected
 from tests.transparent.harness.drills import Drills
 from tests.transparent.harness.life_cycle import MIGRATION, LifeCycle
@@ -27,8 +29,9 @@ def test_split_embedding_is_rebuilt_from_its_mirror(tmp_path: Path) -> None:
     assert "1" in incident["rebuilt_from_mirrors"]
 
 
-def test_split_embedding_is_copied_from_a_replica(tmp_path: Path) -> None:
-    job = JobDescription("llama_plan.py", ["10", "--embedding-only", "--keep-gradients"], ranks=4)
+@pytest.mark.parametrize("flags", [["--embedding-only"], []], ids=["embedding", "whole-plan"])
+def test_gradients_are_copied_from_a_replica(tmp_path: Path, flags: list[str]) -> None:
+    job = JobDescription("llama_plan.py", ["10", "--keep-gradients", *flags], ranks=4)
     [incident] = check(tmp_path, job, [Kill(7, ranks=(1,))]).incidents
     assert "rebuilt_from_mirrors" not in incident
 

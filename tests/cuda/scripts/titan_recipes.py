@@ -7,14 +7,18 @@ from unittest import mock
 import torch
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.config.parallelism import ParallelismConfig
-from torchtitan.models.common.attention import attention
+from torchtitan.config.transform import ContextParallelTransform, apply_transforms
+from torchtitan.models.common.attention import VarlenInnerAttention, attention
+from torchtitan.models.common.attention.cp_attention import UlyssesVarlenInnerAttention
 from torchtitan.models.gpt_oss import flavors as gpt_oss_flavors
 from torchtitan.models.llama3 import flavors as llama_flavors
+from torchtitan_recipes.models import llama3
 from torchtitan_recipes.models.llama3 import llama3_8b
 from torchtitan_recipes.tests.models.gpt_oss import gpt_oss_debugmodel
 
 WORDS = 64
 STEPS = 44
+PARALLEL_STEPS = 24
 
 
 def dense_attention(query, key, value, starts, *_, scale, window_size, return_aux=None, **__):
@@ -41,32 +45,71 @@ def resized(module, name, **sizes):
     return mock.patch.object(module, name, lambda **arguments: build(**arguments | sizes))
 
 
-def shortened(config):
+def shortened(config, words=WORDS, steps=STEPS):
     model = config.model
-    model.vocab_size = model.tok_embeddings.num_embeddings = model.lm_head.out_features = WORDS
-    config.loss.loss_fn.global_vocab_size = WORDS
+    model.vocab_size = model.tok_embeddings.num_embeddings = model.lm_head.out_features = words
+    config.loss.loss_fn.global_vocab_size = words
     config.loss.num_chunks = 2
     config.hf_assets_path = "tokenizer"
     config.training.num_tokens_per_microbatch_per_dp_rank = model.max_context_length
-    config.training.steps = STEPS
+    config.training.steps = steps
     config.metrics.log_freq = 1
     config.checkpointer = CheckpointManager.Config(interval=10, keep_latest_k=3)
     config.debug.seed = 0
     return config
 
 
-def llama():
-    """Llama 3 8B, with CUDA graphs, selective recomputation and a streamed dataset. It ends before its first trace."""
-    small = functools.partial(llama_flavors._debugmodel, n_heads=1)
+def small_llama(length, heads, layers, **parallelism):
+    small = functools.partial(llama_flavors._debugmodel, n_heads=heads)
     with (
-        mock.patch.dict(llama_flavors.MODEL_FLAVORS, {"8B": (small, 256)}),
-        resized(llama_flavors, "_build_llama3_layers", n_layers=1, hidden_dim=16),
+        mock.patch.dict(llama_flavors.MODEL_FLAVORS, {"8B": (small, length)}),
+        resized(llama_flavors, "_build_llama3_layers", n_layers=layers, hidden_dim=16),
+        resized(llama3, "ParallelismConfig", **parallelism),
     ):
-        config = llama3_8b(seq_len=256)  # the comparison of repeated steps skips shorter batches
+        config = llama3_8b(seq_len=length)
     source = config.dataloader.dataset.dataset.source
     source.path = "tests/assets/c4_test"
     source.name = None
-    return shortened(config)
+    return config
+
+
+def llama():
+    """Llama 3 8B, with CUDA graphs, selective recomputation and a streamed dataset. It ends before its first trace."""
+    return shortened(
+        small_llama(256, heads=1, layers=1)
+    )  # the comparison of repeated steps skips shorter batches
+
+
+def tensor_and_fsdp():
+    """Tensor parallelism includes sequence and loss parallelism. FSDP2 splits the tied embedding unevenly."""
+    config = small_llama(16, heads=2, layers=1, tensor_parallel_degree=2)
+    config.model.enable_weight_tying = True
+    return shortened(config, words=62, steps=PARALLEL_STEPS)
+
+
+def pipeline_and_context():
+    """FSDP2 shards each stage over its context-parallel ranks."""
+    config = small_llama(16, heads=2, layers=2, pipeline_parallel_degree=2, num_pp_microbatches=2)
+    config.parallelism.context_parallel_degree = 2
+    ulysses = ContextParallelTransform(
+        inner_attention_map={VarlenInnerAttention: UlyssesVarlenInnerAttention}
+    )
+    return apply_transforms(shortened(config, words=63, steps=PARALLEL_STEPS), [ulysses])
+
+
+def interleaved_pipeline_and_tensor():
+    """Each rank has two stages. Without graphs, drills repeat its steps."""
+    config = small_llama(
+        16,
+        heads=2,
+        layers=2,
+        pipeline_parallel_degree=2,
+        pipeline_parallel_schedule="Interleaved1F1B",
+        num_pp_microbatches=2,
+        tensor_parallel_degree=2,
+    )
+    config.training.disable_accelerator_graphs = True
+    return shortened(config, words=62, steps=PARALLEL_STEPS)
 
 
 def gpt_oss():
