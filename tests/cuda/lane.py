@@ -20,6 +20,8 @@ from tests.support.waiting import wait_until
 TRAIN = str(Path(__file__).parent / "scripts" / "train.py")
 CALL = str(Path(__file__).parent / "scripts" / "call.py")
 TIMEOUT_S = 100.0
+# Replicas then get no shared mirror, as when they are spread over several NVLink domains.
+WITHOUT_NVLINK = {"KEEPSTEP_LABELS": "nvlink=none"}
 
 # Arguments of scripts/train.py, or another script and its arguments, or a module-level function to run as the script.
 Program = str | Sequence[str] | Callable[[], None]

@@ -12,7 +12,7 @@ from torch import nn
 
 import keepstep
 from keepstep.model_aware.state.recorder import StateRecorder, decode_record
-from tests.cuda.lane import Lane, command_line
+from tests.cuda.lane import WITHOUT_NVLINK, Lane, command_line
 from tests.cuda.scripts import train
 from tests.cuda.stub import control
 
@@ -51,7 +51,7 @@ def counted_steps() -> None:
 
 @pytest.mark.parametrize("case", ["buffers", "unwrapped", "per_rank"])
 def test_waits_and_copies_including_a_replica_comparison(stub: Lane, case: str) -> None:
-    job = stub.run([*command_line(counted_steps), case])
+    job = stub.run([*command_line(counted_steps), case], env=WITHOUT_NVLINK)
     assert job.status == 0, job.output
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cuda.lane import Lane
+from tests.cuda.lane import WITHOUT_NVLINK, Lane
 from tests.transparent.harness import (
     JobDescription,
     Kill,
@@ -29,7 +29,12 @@ def job_of(layout: str, *queued: str, **options) -> JobDescription:
     script = Path(__file__).parent / "scripts" / "blocked_gpu.py"
     ranks = 4 if layout == "hsdp" else 2
     return JobDescription(
-        script, [layout, *queued], ranks=ranks, environment=ONE_QUEUE, timeout_s=400, **options
+        script,
+        [layout, *queued],
+        ranks=ranks,
+        environment=ONE_QUEUE | WITHOUT_NVLINK,
+        timeout_s=400,
+        **options,
     )
 
 
@@ -41,6 +46,11 @@ def checked_logs(outcome: Outcome) -> str:
 
 def test_hsdp_is_stashed_after_an_abort(tmp_path: Path) -> None:
     assert ABORTED in checked_logs(check(tmp_path, job_of("hsdp"), [KILL]))
+
+
+def test_replicas_with_a_shared_mirror_need_no_abort(tmp_path: Path) -> None:
+    job = dataclasses.replace(job_of("hsdp"), environment=ONE_QUEUE)
+    assert ABORTED not in checked_logs(check(tmp_path, job, [KILL]))
 
 
 def test_ddp_survivor_keeps_running_after_an_abort(tmp_path: Path) -> None:

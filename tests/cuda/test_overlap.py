@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import keepstep
-from tests.cuda.lane import Lane, command_line
+from tests.cuda.lane import WITHOUT_NVLINK, Lane, command_line
 from tests.cuda.scripts import train
 from tests.cuda.stub import control
 
@@ -45,5 +45,5 @@ def counted_steps() -> None:
 
 @pytest.mark.parametrize(("layout", "ranks"), [("ddp", 2), ("hsdp", 4), ("tp", 4)])
 def test_host_waits_and_copies(stub: Lane, layout: str, ranks: int) -> None:
-    job = stub.run([*command_line(counted_steps), layout], ranks=ranks)
+    job = stub.run([*command_line(counted_steps), layout], ranks=ranks, env=WITHOUT_NVLINK)
     assert job.status == 0, job.output
