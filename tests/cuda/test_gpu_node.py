@@ -67,7 +67,7 @@ def test_kill_in_a_transfer_blames_no_gpu(stub: Lane, tmp_path: Path, parallel: 
         PEER_FAULT,
         arguments,
         ranks=RANKS,
-        options=["--redundancy", "mirror", "--sources", "nvml"],
+        options=["--sources", "nvml"],
         environment=with_peer_faults(tmp_path / "faults"),
     )
     outcome = run_protected(tmp_path / "protected", job, [])
@@ -82,7 +82,7 @@ def test_kill_in_a_transfer_blames_no_gpu_in_model_aware_mode(
     job = stub.assert_recovers(
         [str(PEER_FAULT), "model-aware", parallel],
         ranks=RANKS,
-        options=["--redundancy", "mirror", "--sources", "nvml"],
+        options=["--sources", "nvml"],
         env=with_peer_faults(tmp_path / "faults"),
         timeout_s=200,
     )

@@ -85,6 +85,10 @@ def segmentation_fault():
     os.kill(os.getpid(), signal.SIGSEGV)
 
 
+def kill_in_transfer():
+    control.kill_in_next_transfer()
+
+
 def killed_loader_worker():
     multiprocessing.active_children()[0].kill()
 

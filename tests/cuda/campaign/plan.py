@@ -21,6 +21,9 @@ LOST_IN_COLLECTIVE = "node_lost_in_collective"  # the other form mostly falls in
 NVLINK = "nvlink_error"  # on all ranks of a node
 WITH_BLOCKED_PEER = "error_with_blocked_peer"
 
+KILL_IN_TRANSFER = "kill_in_transfer"
+DEATHS = (KILL_IN_TRANSFER, "segmentation_fault")  # the forms in which a rank sends itself a fatal signal
+
 _MEMORY_ERRORS = (
     "ecc_error_anywhere",
     "ecc_error_in_collective",
@@ -48,7 +51,7 @@ FORMS = {
     "network": ("nccl_error", "nccl_error", "stuck_collective"),
     "NIC": (LOST_NODE, "nccl_error"),
     "maintenance": (LOST_NODE,),
-    "software": ("segmentation_fault", "killed_loader_worker", "lost_file_system"),
+    "software": (*DEATHS, KILL_IN_TRANSFER, "killed_loader_worker", "lost_file_system"),
     "others": ("lost_file_system", "disk_error"),
 }
 

@@ -1,7 +1,8 @@
 """Run one job of the GPU profile, with default flags and a spare node, and check it against torchrun.
 
 A job passes if it exits with code 0, every state equals the baseline's, it recovers once per fault, no
-repeated step is said to differ, and the guarantee blames the script for nothing.
+repeated step is said to differ, and the guarantee blames the script for nothing. The stub's faults of peers are on,
+and only the campaign's own kills may cause one.
 As an operator would, the campaign exchanges a node that has had a fault once its ranks have left.
 """
 
@@ -14,13 +15,16 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
 from keepstep.core.accounting.classify import Cause
 from keepstep.ledger.incidents import read_incidents
+from keepstep.ledger.store import LedgerReader
 from tests.chaos.campaign.run import LIMIT_S, POLL_S, read_results, read_steps, write_atomically
 from tests.cuda.campaign.plan import (
+    DEATHS,
+    KILL_IN_TRANSFER,
     LOST_IN_COLLECTIVE,
     LOST_NODE,
     NODES,
@@ -32,7 +36,8 @@ from tests.cuda.campaign.plan import (
     GpuFault,
     GpuJobPlan,
 )
-from tests.cuda.stub.build import take_violations
+from tests.cuda.stub.build import prepend, take_violations
+from tests.cuda.stub.peer_faults import NVML_MOCK, PeerFault, read_faults, switch_on
 from tests.integration.jobs import keepstep
 from tests.support.cluster import Cluster, Node
 from tests.support.waiting import wait_until
@@ -66,18 +71,21 @@ class GpuCampaign:
         self._command = (str(SCRIPTS / f"{plan.script}.py"), f"parallel={plan.parallel}")
         self._live: dict[str, Node] = {}
         self._faulty: set[str] = set()
+        self._peer_faults = folder / "peer-faults"
+        self._killed: set[int] = set()  # the processes whose deaths the campaign has injected
         self._job: Cluster
 
     def run(self) -> None:
         """Raise AssertionError if the job fails a check."""
         self._folder.mkdir(parents=True)
+        fault_variables = switch_on(self._peer_faults) | {"PYTHONPATH": prepend("PYTHONPATH", NVML_MOCK)}
         with Cluster(
             self._folder,
             self._command,
             nodes=NODES,
             ranks_per_node=RANKS_PER_NODE,
             spares=RANKS_PER_NODE,
-            environment=self._environment(self._folder),
+            environment=self._environment(self._folder) | fault_variables,
         ) as self._job:
             for _ in range(NODES):
                 self._add_node(spare=False)
@@ -87,9 +95,11 @@ class GpuCampaign:
             last_step = self._step() + NOTICE_STEPS + 1
             write_atomically(self._folder / "last-step", str(last_step))
             assert self._job.wait_for_exit(LIMIT_S) == 0, self._job.last_output()
+        self._check_peer_faults()
         self._check_recoveries()
         self._check_guarantee()
         self._compare(last_step)
+        self._totals["faults of peers"] += len({fault.pid for fault in read_faults(self._peer_faults)})
         self._totals.update(count_comparisons(self._incidents()))
 
     def _environment(self, folder: Path) -> dict[str, str]:
@@ -116,6 +126,9 @@ class GpuCampaign:
         assert not any("inexact_reason" in incident for incident in new), new
         violations = take_violations(Path(os.environ["CUDA_STUB_DIR"]))
         assert not violations, violations
+        self._check_peer_faults()
+        if fault.form == KILL_IN_TRANSFER:
+            self._check_blame(new[0], fault.rank)
 
     def _inject(self, fault: GpuFault) -> None:
         rows = {row["rank"]: row for row in self._job.status()["workers"] if row["rank"] is not None}
@@ -132,6 +145,8 @@ class GpuCampaign:
         elif fault.form == LOST_IN_COLLECTIVE:
             forms = {fault.rank: "stuck_kernel"}
         pids = {rank: self._live[rows[rank]["node"]].workers()[rows[rank]["worker"]].pid for rank in forms}
+        if fault.form in DEATHS:
+            self._killed.add(pids[fault.rank])
         step = self._step() + NOTICE_STEPS
         if fault.form == "killed_loader_worker":
             # Late in an epoch, the worker has sent all its batches, and its death is no fault.
@@ -147,11 +162,14 @@ class GpuCampaign:
 
     def _add_node(self, *, spare: bool) -> None:
         name = f"n{len(self._job.nodes)}"
-        self._live[name] = self._job.add(name, slots=RANKS_PER_NODE, spare=spare)
+        prefix = ("env", f"CUDA_STUB_NODE={name}")
+        self._live[name] = self._job.add(name, slots=RANKS_PER_NODE, spare=spare, prefix=prefix)
 
     def _power_off(self, node: Node) -> None:
         del self._live[node.name]
-        node.kill()
+        processes = node.processes()
+        self._killed.update(process.pid for process in processes)
+        node.kill(processes)
         node.agent.process.wait()
         shutil.rmtree(Path("/dev/shm", f"keepstep-{self._job.job}", node.name), ignore_errors=True)
 
@@ -201,6 +219,19 @@ class GpuCampaign:
 
     # ---- the checks ----
 
+    def _check_peer_faults(self) -> None:
+        unsafe = unsafe_exits(read_faults(self._peer_faults), self._killed)
+        assert not unsafe, f"Keepstep has ended a transfer: {unsafe}"
+
+    def _check_blame(self, incident: dict, rank: int) -> None:
+        """A kill in a transfer breaks the other rank of its node, whose slot must not suffer for that."""
+        killed, *others = incident["victims"]
+        assert (incident["cause"], killed["rank"]) == ("death", rank), incident
+        assert all(victim["may_follow_peer"] for victim in others), incident
+        notes = [entry.value() for entry in LedgerReader(self._job.run.ledger).entries()]
+        counted = {note["worker"] for note in notes if note.get("about") == "slot_failure"}
+        assert counted.isdisjoint(victim["worker"] for victim in others), incident
+
     def _check_recoveries(self) -> None:
         """A needless recovery loses no step, so only the count shows it."""
         reasons = [incident["reason"] for incident in self._incidents() if incident["cause"] != "migration"]
@@ -216,6 +247,11 @@ class GpuCampaign:
         compare_with_torchrun(self._folder, self._command, variables, RANKS, last_step)
         self._totals.update(jobs=1, identical=1)
         self._log(f"  identical: {last_step} steps")
+
+
+def unsafe_exits(faults: Sequence[PeerFault], killed: Collection[int]) -> list[PeerFault]:
+    """Return the faults of peers that no injected death explains."""
+    return [fault for fault in faults if fault.cause != "signal" or fault.pid not in killed]
 
 
 def count_comparisons(incidents: Sequence[dict]) -> Counter[str]:

@@ -7,8 +7,18 @@ from collections import Counter
 import pytest
 
 from keepstep.core.repeated_step import StepComparison, summarize_comparisons
-from tests.cuda.campaign.plan import FORMS, JOBS, LOST_NODE, NVLINK, GpuFault, GpuJobPlan, draw
-from tests.cuda.campaign.run import GpuCampaign, count_comparisons
+from tests.cuda.campaign.plan import (
+    FORMS,
+    JOBS,
+    KILL_IN_TRANSFER,
+    LOST_NODE,
+    NVLINK,
+    GpuFault,
+    GpuJobPlan,
+    draw,
+)
+from tests.cuda.campaign.run import GpuCampaign, count_comparisons, unsafe_exits
+from tests.cuda.stub.peer_faults import PeerFault
 
 
 def test_plans_follow_the_trace():
@@ -43,6 +53,26 @@ def test_recoveries_are_counted_by_what_they_compared():
 def test_any_difference_of_a_repeated_step_fails_the_job(difference):
     with pytest.raises(AssertionError, match="a false difference"):
         count_comparisons([incident_with(StepComparison(loss_difference=difference))])
+
+
+def test_only_the_signal_of_an_injected_death_may_fault_peers():
+    injected, *others = (
+        PeerFault(cause, pid, "n0", frozenset({0, 1}))
+        for cause, pid in (("signal", 7), ("signal", 8), ("exit", 7), ("abort", 7))
+    )
+    assert unsafe_exits([injected, *others], killed={7}) == others
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("parallel", ["ddp", "hsdp"])
+def test_kills_in_transfers_lose_no_step(stub, tmp_path, parallel):
+    faults = (
+        GpuFault("software", KILL_IN_TRANSFER, 1, "backward"),
+        GpuFault("software", KILL_IN_TRANSFER, 2),
+    )
+    totals = Counter()
+    GpuCampaign(GpuJobPlan("own_loop", parallel, faults), tmp_path / "job", totals, print).run()
+    assert totals["no step lost"] == totals["faults of peers"] == len(faults)
 
 
 @pytest.mark.timeout(900)
