@@ -314,7 +314,8 @@ class Process:
         if self._kill_group_on_exit:
             # DataLoader workers also hold the dead process's sockets open, hiding its exit from peers.
             self.kill()
-            members = procfs.pids_in({self.pid}, os.getpgid)
+            with contextlib.suppress(OSError):  # an agent that is out of descriptors must still see the exit
+                members = procfs.pids_in({self.pid}, os.getpgid)
         self._wait_for_group(members, clock.running_s())
 
     def _wait_for_group(self, members: list[int], killed_s: float) -> None:

@@ -55,6 +55,18 @@ def test_child_reports_its_exit_code_or_signal_once() -> None:
     asyncio.run(scenario())
 
 
+def test_exit_is_seen_even_if_the_group_cannot_be_listed(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse() -> NoReturn:
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    async def scenario() -> None:
+        process = await start("exit 7", [])
+        assert await process.wait(WAIT_S) and process.status == 7
+
+    monkeypatch.setattr(procfs, "pids", refuse)
+    asyncio.run(scenario())
+
+
 async def start_with_slow_child(device: Path, delay_s: float) -> Process:
     """Start a process that exits with 7, and whose child keeps a lock on `device` for `delay_s` after its kill."""
     code = (
