@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.tensor import DTensor, Replicate
+from torch.distributed.tensor import DTensor, Partial, Replicate
 from torch.distributed.tensor.parallel import (
     ColwiseParallel,
     RowwiseParallel,
@@ -192,6 +192,9 @@ def main() -> None:
                 scaler.unscale_(optimizer)
                 nn.utils.clip_grad_norm_(weights, 0.1)
             value = loss.item()
+            if layout == "llama":  # other placements would give the same sums on two ranks
+                assert model.table.weight.grad.placements == (Replicate(),)
+                assert model.head[0].weight.grad.placements == (Partial(),)
             run.report(
                 value=value, rate=scheduler.get_last_lr()[0], scale=scaler.get_scale(), **totals, **own
             )

@@ -2,9 +2,13 @@
 
 import pytest
 import torch
+from torch.distributed.tensor import Partial, Replicate, Shard
 
 from keepstep.errors import ProtectionError
 from keepstep.model_aware.state.gradients import GradientSnapshot, fit_gradients, gradients_of
+from keepstep.model_aware.state.modules import load_module, module_state
+from keepstep.worker.tensors.serialization import from_bytes, to_bytes
+from tests.unit.worker.mirror.test_dtensors import last_of_four_ranks, placed
 
 
 def parameter_with(gradient):
@@ -84,3 +88,14 @@ def test_replacement_gets_exactly_the_dense_gradients_of_its_source():
     assert gradients_of(parameters).keys() == {"surplus/grad"}
     wanted = {"missing/grad", "sparse/grad"}
     assert fit_gradients(parameters, wanted, {}).keys() == wanted
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("placement", [Shard(0), Replicate(), Partial()], ids=repr)
+def test_per_rank_module_keeps_the_placements_of_its_gradients(placement):
+    with last_of_four_ranks() as (_, model):
+        source, target = model(), model()
+        source[1].grad = placed(source[1], placement)
+        load_module(target, from_bytes(to_bytes(module_state(source))))
+        assert target[1].grad.placements == (placement,)
+        assert torch.equal(target[1].grad.to_local(), source[1].grad.to_local())
