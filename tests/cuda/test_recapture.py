@@ -18,7 +18,7 @@ import torch.distributed as dist
 from keepstep.transparent import recapture, sandbox
 from keepstep.transparent.collectives.graphs import FAKED
 from keepstep.transparent.tensors.serving import gradients
-from tests.cuda.lane import Lane
+from tests.cuda.lane import WITHOUT_NVLINK, Lane
 from tests.cuda.stub.build import prepend
 from tests.cuda.test_transparent_costs import start_ddp
 from tests.transparent.harness import (
@@ -75,7 +75,11 @@ def test_shards_survive_kills_around_their_captures(tmp_path: Path) -> None:
 
 def test_replica_aborts_behind_its_replay_to_stash_its_tensors(tmp_path: Path) -> None:
     job = wrapped(
-        "replicas", "--keep-gradients", "--steps=18", LARGE, environment={"CUDA_DEVICE_MAX_CONNECTIONS": "1"}
+        "replicas",
+        "--keep-gradients",
+        "--steps=18",
+        LARGE,
+        environment={"CUDA_DEVICE_MAX_CONNECTIONS": "1"} | WITHOUT_NVLINK,
     )
     outcome = check(tmp_path, job, [Kill(8, at="before"), Kill(10, at="eager", ranks=(0,))])
     assert count_in_logs(outcome, "NCCL is aborted before it is read"), outcome.describe()
@@ -94,7 +98,7 @@ def test_graphs_follow_a_resume_and_a_migration(tmp_path: Path) -> None:
 
 def test_replicas_survive_a_failure_at_the_barrier_and_a_nan(tmp_path: Path) -> None:
     arguments = ("replicas", "--steps=24", LARGE)
-    faults = ["rank=1,step=8,at=after_gate", "rank=1,step=16,kind=nan"]
+    faults = ["rank=1,step=8,at=after_gate,wait=no", "rank=1,step=16,kind=nan"]
     job = wrapped(
         *arguments, options=["--on-nan", "retry"], environment={"KEEPSTEP_FAULTS": json.dumps(faults)}
     )
