@@ -10,11 +10,13 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
 
-from keepstep.tools.doctor.gpu import gpu_archive, gpu_runs
+from keepstep.core.worker.standstill import QUIET_S
+from keepstep.tools.doctor.gpu import gpu_archive, gpu_runs, stuck_processes
 from keepstep.tools.doctor.gpu.time_limit import CLEANUP_S, GpuTestLimit, GpuTestStopped
 from keepstep.wire.transport.auth import read_token
 from tests.support.doctor_archive import archived_files
@@ -89,6 +91,23 @@ def test_full_archive_lists_what_it_lacks(tmp_path: Path, monkeypatch: pytest.Mo
     packed = pack(tmp_path, {**logs, "later.stacks.txt": "stacks"})
     assert "later.stacks.txt" in packed and "19.stdout" in packed["LEFT_OUT.txt"]
     assert (tmp_path / "test.tar.gz").stat().st_size < 100_000
+
+
+def test_states_of_many_nodes_do_not_crowd_out_the_logs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gpu_archive, "MAX_TEXT_BYTES", 50_000)
+    states = {f"node-{node}/after-job/gpus.txt": "state\n" * 1000 for node in range(20)}
+    packed = pack(tmp_path, {**states, "job/logs/0.stderr": "error\n" * 1000})
+    assert {"node-0/after-job/gpus.txt", "job/logs/0.stderr", "LEFT_OUT.txt"} <= set(packed)
+
+
+def test_stuck_job_is_killed_only_after_its_gpus_have_had_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = []
+    monkeypatch.setattr(stuck_processes, "_signal_all", lambda _, number: calls.append(number))
+    monkeypatch.setattr(stuck_processes, "time", SimpleNamespace(sleep=calls.append))
+    stuck_processes.abort_with_stacks([])
+    assert calls == [signal.SIGSTOP, QUIET_S, signal.SIGKILL]
 
 
 def test_wait_leaves_time_for_the_archive() -> None:

@@ -32,11 +32,12 @@ _PATTERNS = (
     "*.status.json",
     "*.ledger.jsonl",
     "node-*/*",
-    "node-*/after-*/*",
+    "node-0/after-*/*",
     "*/logs/*.stderr",
     "*/logs/*.stdout",
     "*/logs/*.log",
     "*.results/*.json",
+    "node-*/after-*/*",
     "*/evidence/**/stacks.txt",
 )
 
