@@ -188,7 +188,7 @@ class Agent:
             config=config.vitals,
         )
         redact = self._diagnostics.redactor.clean_text
-        StallRequests(self._workers, self._announcements, self._sampler, redact, self.rpc_handlers)
+        StallRequests(self._workers, self._announcements, redact, self.rpc_handlers)
         self._health_filter = HealthFilter(self._controller.send)
         self._socket: WorkerSocket | None = None
 
@@ -430,6 +430,8 @@ class Agent:
             case KillWorker():
                 worker = self._workers.get(action.worker)
                 if worker is not None and worker.alive:
+                    if action.is_hung:
+                        self._suspects.dump_hung(worker, action.reason)
                     self._diagnostics.about_to_kill(worker, action.reason)
                     self._tasks.spawn(self._kill(worker, action))
             case _ if isinstance(action, act.FOR_BACKFILL_JOBS):

@@ -293,6 +293,13 @@ class InterruptStep:
     reason: str
 
 
+@message("ExpireTimeout")
+class ExpireTimeout:
+    """Let the process group's timeout that has passed in a rank take the effect that it has under torchrun."""
+
+    worker: int
+
+
 @message("RefuseRetry")
 class RefuseRetry:
     """Answer `ExceptionRaised`: the worker's script ends as it would without Keepstep."""
@@ -316,6 +323,7 @@ class KillWorker:
     reason: str
     grace_s: float = 0.0
     signal: str = "SIGTERM"  # sent at the start of the grace period
+    is_hung: bool = False  # its diagnostics are saved first
 
 
 @message("SignalRehearsal")
@@ -486,6 +494,7 @@ Action = (
     | Probe
     | DropAgent
     | Release
+    | ExpireTimeout
     | RefuseRetry
     | SetProtected
     | KillWorker
@@ -508,6 +517,7 @@ Action = (
 # Actions that the agent only forwards to the worker.
 FOR_ONE_WORKER = (
     InterruptStep,
+    ExpireTimeout,
     RefuseRetry,
     CheckSpare,
     StartDrill,

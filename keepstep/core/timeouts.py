@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import statistics
 from dataclasses import dataclass
 
@@ -13,6 +14,14 @@ SLOW_COPY_BYTES_PER_S = 100e6  # gigabit Ethernet
 # All ranks dial the store at once, and its agent does their handshakes one at a time.
 HANDSHAKE_S_PER_RANK = 0.01
 _KEPT_INTERVALS = 8
+
+
+class TimeoutEffect(enum.IntEnum):
+    """The effect of a process group's timeout on the rank that waits. A higher value is worse."""
+
+    ENDS_PROTECTION = 0  # only the commit barrier gives way, and the script may not need the late rank
+    RAISES = 1  # a gloo collective raises, now or in the next step
+    EXITS = 2  # as after any timeout of NCCL
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -527,6 +527,7 @@ def _machine_config(options: RunOptions) -> JobConfig:
         spare_timeout_is_set=options.spare_timeout_s is not None,
         switch_timeout_s=options.timeouts.get("switch", RULES["switch"].minimum_s),
         scale_switch_timeout="switch" not in options.timeouts,
+        members_timeout_s=options.timeouts.get("members"),
         stall_timeout_s=options.timeouts.get("stall"),
         collective_timeout_s=options.timeouts.get("collective"),
         hang_timeout_s=options.hang_timeout_s,

@@ -6,7 +6,6 @@ reported immediately for the first steps, then at the interval that the controll
 
 from __future__ import annotations
 
-import math
 import os
 import random
 import time
@@ -135,28 +134,6 @@ class Sampler:
                 worker = self._workers.get(suspicion.worker)
                 assert worker is not None
                 self._suspect(worker, suspicion)
-
-    async def suspect_inactive(self, workers: Sequence[WorkerProcess]) -> bool:
-        """Watch workers for a few seconds, and report those that do nothing. Returns whether there were any.
-
-        Call it when a process group's timeout has passed for ranks that wait for them. Without Keepstep the job would
-        end, so there is no reason to wait for the hang timeout.
-        """
-        config = self._machine.config
-        if config.hang_timeout_s == 0 or not workers:
-            return False
-        limit_s = config.doubt_s
-        detector = HangDetector(replace(config, hang_timeout_s=limit_s, patience_s=limit_s))
-        for _ in range(math.ceil(limit_s / CHILD_POLL_INTERVAL_S) + 2):
-            children_s = children_cpu_s({worker.pid for worker in workers})
-            samples = [sample for worker in workers if (sample := sample_worker(worker, True, children_s))]
-            if suspicions := detector.step(samples, clock.running_s()):
-                by_number = {worker.number: worker for worker in workers}
-                for suspicion in suspicions:
-                    self._suspect(by_number[suspicion.worker], replace(suspicion, group_timed_out=True))
-                return True
-            await tick(CHILD_POLL_INTERVAL_S)
-        return len(samples) < len(workers)  # one has exited
 
     def _update_priorities(self, workers: Sequence[WorkerProcess], now_s: float) -> None:
         if not workers:

@@ -1,4 +1,4 @@
-"""Answers the controller's requests during a stall: who is blocked where, and what an overdue timeout leads to."""
+"""Answers the controller's requests during a stall: who is blocked where, and whose timeout has passed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from keepstep import clock
 from keepstep.agent.diagnostics import stacks
 from keepstep.agent.peers.client import probe
 from keepstep.agent.rpc import RpcHandlers
-from keepstep.agent.watchdog.sampler import Sampler, children_cpu_s
+from keepstep.agent.watchdog.sampler import children_cpu_s
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.counters import phase_name
 from keepstep.agent.workers.membership import AnnouncedMembership
@@ -48,19 +48,15 @@ class StallRequests:
         self,
         workers: NodeWorkers,
         announcements: AnnouncedMembership,
-        sampler: Sampler,
         redact: Callable[[str], str],
         rpc_handlers: RpcHandlers,
     ) -> None:
         self._workers = workers
         self._announcements = announcements
-        self._sampler = sampler
         self._redact = redact
         self._interpreters = BlockedInterpreters()
         rpc_handlers.add("positions", self._positions)
         rpc_handlers.add("stacks", self._stacks)
-        rpc_handlers.add("suspect-inactive", self._suspect_inactive)
-        rpc_handlers.add("expire-timeouts", self._expire_timeouts)
         rpc_handlers.add("reach-peers", _reach_peers)
 
     def _ranks(self) -> dict[int, WorkerProcess]:
@@ -71,7 +67,7 @@ class StallRequests:
         """Handle "positions", which is cheap.
 
         The reply has the distinct `steps` at which ranks left the loop (null if still in it), a `marker` that changes
-        with any progress, and the ranks whose timeout is `overdue`, each with its length. All ranks that are not at the
+        with any progress, and the workers whose timeout is `overdue`, with its length and effect. All ranks not at the
         commit barrier have been running the script for `script_s` at least, and all ranks have been stalled for
         `stalled_s`. For `waits`, see `_describe_waits`.
         """
@@ -83,15 +79,14 @@ class StallRequests:
             "steps": list({worker.segment.loop_exit_step for worker in ranks.values()}),
             "marker": hash(tuple(worker.progress_marker for worker in ranks.values())),
             "overdue": [
-                [rank, limit_s] for rank, worker in ranks.items() if (limit_s := worker.segment.overdue_s)
+                {"worker": worker.number, "timeout_s": timeout_s, "effect": worker.segment.timeout_effect}
+                for worker in ranks.values()
+                if (timeout_s := worker.segment.overdue_s)
             ],
             "stalled_s": min((worker.segment.stalled_s for worker in ranks.values()), default=None),
             "script_s": min(((now_ns - segment.phase_since_ns) / 1e9 for segment in running), default=None),
             "waits": self._describe_waits(ranks.values()),
             "uses_gpu": any(worker.segment.uses_gpu for worker in ranks.values()),
-            "timeout_is_fatal": any(
-                worker.segment.overdue_s and worker.segment.timeout_is_fatal for worker in ranks.values()
-            ),
         }
         return json.dumps(reply).encode()
 
@@ -115,18 +110,6 @@ class StallRequests:
         dumps = await asyncio.gather(*map(_dump, ranks.values()))
         described = [describe(rank, self._redact(dump)) for rank, dump in zip(ranks, dumps, strict=True)]
         return json.dumps({"ranks": described}).encode()
-
-    async def _suspect_inactive(self, about: Mapping[str, Any]) -> bytes:
-        """Handle "suspect-inactive" {ranks}: report those that hang, and return whether there were any."""
-        chosen = [worker for rank, worker in self._ranks().items() if rank in about["ranks"]]
-        return json.dumps({"suspected": await self._sampler.suspect_inactive(chosen)}).encode()
-
-    async def _expire_timeouts(self, about: Mapping[str, Any]) -> bytes:
-        """Handle "expire-timeouts" {ranks}: let their overdue timeouts take effect."""
-        for rank, worker in self._ranks().items():
-            if rank in about["ranks"] and worker.segment.overdue_s:
-                worker.segment.is_expired = True
-        return b"{}"
 
 
 def _sample_interpreters(workers: Collection[WorkerProcess]) -> dict[int, InterpreterSample]:
@@ -170,7 +153,9 @@ def describe(rank: int, dump: str) -> dict[str, Any]:
         inner.append(frame)
     own = {name for file, _, name in inner if stacks.is_own_code(file)}
     waits_in_torch = any(file.endswith(_NATIVE_WAITS) or name == _BACKWARD for file, _, name in inner[:1])
-    is_committing = bool(own & _COMMIT_POINT) and not own & _COMMIT_WAITS
+    # A commit point calls the script's code too, as when a restore reads a dataset up to its position.
+    is_at_commit_point = any(stacks.is_own_code(file) and name in _COMMIT_POINT for file, _, name in main)
+    is_committing = is_at_commit_point and not own & _COMMIT_WAITS
     script = itertools.takewhile(lambda frame: not frame[0].endswith(_SCRIPT_RUNNER), main)
     shown = [frame for frame in reversed(list(script)) if not stacks.is_own_code(frame[0])]
     text = "".join(f'  File "{file}", line {line}, in {name}\n' for file, line, name in shown)

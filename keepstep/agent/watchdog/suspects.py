@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from keepstep import clock
 from keepstep.agent.diagnostics.worker_dump import DEADLINE_S, WorkerDiagnostics
 from keepstep.agent.watchdog.sampler import sample_worker
 from keepstep.agent.workers.pool import WorkerProcess
@@ -56,10 +57,8 @@ class SuspectReporter:
             self._reported[worker.number] = known._replace(suspicion=suspicion)
             self._send(replace(known.event, reason=suspicion.reason))
             return
-        worker.suspected_since_s = suspicion.since_s
         facts = {**suspicion.evidence, **self._dumps.basic_facts(worker, suspicion.reason)}
-        collecting = asyncio.create_task(self._collect(worker, facts))
-        self._collecting[worker.number] = collecting
+        collecting = self._begin_dump(worker, facts, suspicion.since_s)
         stopped = suspicion.evidence.get("state") == STOPPED
         await asyncio.wait({collecting}, timeout=STOPPED_REPORT_S if stopped else DEADLINE_S)
         if not stopped and suspicion.sample is not None:
@@ -76,10 +75,19 @@ class SuspectReporter:
             published=self._published(),
             evidence=dict(facts),
             first_evidence_s=suspicion.since_s,
-            group_timed_out=suspicion.group_timed_out,
         )
         self._reported[worker.number] = _Report(worker, suspicion, event)
         self._send(event)
+
+    def dump_hung(self, worker: WorkerProcess, reason: str) -> None:
+        """Begin to save the diagnostics of a worker that the controller has found hung. Call before `kill`."""
+        if worker.number not in self._collecting:
+            self._begin_dump(worker, self._dumps.basic_facts(worker, reason), clock.running_s())
+
+    def _begin_dump(self, worker: WorkerProcess, facts: dict[str, Any], since_s: float) -> asyncio.Task[None]:
+        worker.suspected_since_s = since_s
+        self._collecting[worker.number] = asyncio.create_task(self._collect(worker, facts))
+        return self._collecting[worker.number]
 
     def retract_resumed(self, samples: Sequence[Sample]) -> None:
         """Send WorkerContinued for each reported worker that these samples of all live workers show running."""

@@ -3,9 +3,9 @@
 An agent sees only its own ranks, so the controller tells it when ranks on other nodes wait for one of them.
 The agent still decides whether that rank hangs or is just slow (`keepstep.core.detection.hangs`). A stall
 caused by ranks that disagree on the number of steps, or by collectives that can never match, ends the job. The
-controller also decides what follows when a process group's timeout has passed, and retries a collective that lacks
-nobody (`keepstep.core.detection.retries`). The job's state machine acts on stalled GPUs and blocked interpreters
-(`keepstep.core.job.suspicions.stalls`). No requests are sent while training makes progress.
+controller also retries a collective that lacks nobody (`keepstep.core.detection.retries`). The job's state machine acts
+on stalled GPUs, blocked interpreters and the process groups' timeouts (`keepstep.core.job.suspicions`). No requests are
+sent while training makes progress.
 """
 
 from __future__ import annotations
@@ -16,11 +16,17 @@ import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from keepstep import clock
 from keepstep.controller.diagnostics.incidents import AskAll, parse_summaries, rank_views
-from keepstep.core.detection.deadlocks import RankStack, confirms, describe_stacks, suspect_deadlock
+from keepstep.core.detection.deadlocks import (
+    RankStack,
+    confirms,
+    describe_stacks,
+    find_absent,
+    suspect_deadlock,
+)
 from keepstep.core.detection.desync import RankView, find_missing_rank, name_ranks
 from keepstep.core.detection.hangs import DEFAULT_HANG_TIMEOUT_S
 from keepstep.core.detection.heartbeats import progress_s
@@ -37,9 +43,9 @@ from keepstep.core.events import (
 )
 from keepstep.core.job.ending.step_mismatch import diagnose_deadlock
 from keepstep.core.job.protection.protection_status import NO_COPY
-from keepstep.core.state.incident import STALL
+from keepstep.core.job.suspicions.stalls import GROUP_TIMEOUT_GRACE_S
 from keepstep.core.state.launch import TRANSPARENT
-from keepstep.core.timeouts import RULES
+from keepstep.core.timeouts import RULES, TimeoutEffect
 
 log = logging.getLogger("keepstep.controller")
 
@@ -52,7 +58,24 @@ LOG_AFTER_S = 30.0
 CHECK_INTERVAL_S = 1.0
 ANSWER_TIMEOUT_S = 5.0
 MAX_PROBED_NODES = 8
-OBSERVATION_TIMEOUT_S = 20.0  # the agent first watches a worker for a few seconds
+# A replacement may be allowed hours. Stacks are then requested less often, at this share of the time overdue.
+OVERDUE_PAUSE_SHARE = 0.1
+
+
+class _Overdue(NamedTuple):
+    """A worker's wait that has outlasted its process group's timeout."""
+
+    timeout_s: float
+    effect: TimeoutEffect
+
+
+@dataclass(slots=True, kw_only=True)
+class _OverduePeriod:
+    """A period in which some rank of one generation was overdue at every poll."""
+
+    generation: int
+    since_s: float
+    next_report_s: float = -math.inf
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,12 +84,10 @@ class _Positions:
 
     markers: Mapping[str, int | None]
     exit_steps: set[int | None]
-    overdue: list[int]
+    overdue: Mapping[int, _Overdue]  # by worker
     stalled_s: Mapping[str, float] = field(compare=False)  # by node, without those that have no rank
     waits: RanksStalled = field(compare=False)
     uses_gpu: bool
-    overdue_s: float | None  # the shortest of the overdue timeouts
-    timeout_is_fatal: bool
 
 
 class StallDetector:
@@ -99,7 +120,7 @@ class StallDetector:
         self._may_retry = hang_timeout_s != 0
         self._retries = CollectiveRetryPolicy(collective_timeout_s or RULES["collective"].minimum_s)
         self._progress_s = self._longest_interval_s = 0.0
-        self._overdue_since_s = math.inf
+        self._overdue_period: _OverduePeriod | None = None
         self._intervals: deque[float] = deque(maxlen=KEPT_INTERVALS)
         self._task: asyncio.Task[None] | None = None
 
@@ -157,25 +178,24 @@ class StallDetector:
         """Return None unless the job is stalled."""
         if clock.running_s() - self._progress_s < self._shortest_stall_s():
             return None
-        generation = self._snapshot().get("generation", 0)
+        job = self._snapshot()
         answers = await self._ask("positions")
-        running_s = [answer["script_s"] for answer in answers.values() if answer.get("script_s") is not None]
-        # A rank may be late because Keepstep held it up after the last update, for a drill or a save.
-        script_s = min(running_s, default=math.inf)
-        overdue = [pair for answer in answers.values() for pair in answer.get("overdue", ())]
+        waits = self._collect_waits(job.get("generation", 0), answers)
+        uses_gpu = any(answer.get("uses_gpu") for answer in answers.values())
+        overdue = _reported_timeouts(answers)
+        if not overdue and uses_gpu and job.get("protection_mode") == TRANSPARENT:
+            overdue = _unreported_timeouts(waits, job["script_timeout_s"])
         return _Positions(
             markers={node: answer.get("marker") for node, answer in answers.items()},
             exit_steps={step for answer in answers.values() for step in answer.get("steps", ())},
-            overdue=sorted(rank for rank, limit_s in overdue if limit_s <= script_s),
+            overdue=overdue,
             stalled_s={
                 node: stalled_s
                 for node, answer in answers.items()
                 if (stalled_s := answer.get("stalled_s", 0.0)) is not None
             },
-            waits=self._collect_waits(generation, answers),
-            uses_gpu=any(answer.get("uses_gpu") for answer in answers.values()),
-            overdue_s=min((limit_s for _, limit_s in overdue), default=None),
-            timeout_is_fatal=any(answer.get("timeout_is_fatal") for answer in answers.values()),
+            waits=waits,
+            uses_gpu=uses_gpu,
         )
 
     def _collect_waits(self, generation: int, answers: Mapping[str, Mapping[str, Any]]) -> RanksStalled:
@@ -206,12 +226,12 @@ class StallDetector:
                 self._fail(RanksAwaited())
             if positions is not None:
                 await self._report_waits(positions)
-            is_overdue = positions is not None and bool(positions.overdue)
-            self._overdue_since_s = min(self._overdue_since_s, clock.running_s()) if is_overdue else math.inf
-            if positions is not None and is_overdue and self._timeouts_apply():
-                await self._decide_timeouts(positions)
-            elif positions is not None:
-                await self._check_retry(positions)
+            if positions is not None and positions.overdue:
+                await self._watch_timeouts(positions)
+            else:
+                self._overdue_period = None
+                if positions is not None:
+                    await self._check_retry(positions)
             previous = positions
 
     async def _report_waits(self, positions: _Positions) -> None:
@@ -230,19 +250,6 @@ class StallDetector:
     def _is_undisturbed(self) -> bool:
         """Return whether all ranks run the script, with no recovery or migration under way."""
         return self._snapshot().get("state") in ("setup", "running")
-
-    def _timeouts_apply(self) -> bool:
-        """Return whether no rank waits for a replacement. A collective that a retry has not helped must time out."""
-        incident = self._snapshot().get("incident")
-        if incident is None:
-            return self._is_undisturbed()
-        if (stall := incident["evidence"].get(STALL)) is not None:
-            # After the vote, a replacement repeats what preceded the stall, such as an evaluation.
-            has_caught_up = clock.running_s() - self._overdue_since_s >= stall["running_s"]
-            return incident["target"] is not None and has_caught_up
-        return incident["cause"] == "complaint" and not (
-            incident["victims"] or incident.get("restarted_in_place")
-        )
 
     def _can_retry(self, positions: _Positions) -> bool:
         if not (self._may_retry and min(positions.stalled_s.values(), default=0.0)):
@@ -330,43 +337,56 @@ class StallDetector:
             )
         return True
 
-    async def _decide_timeouts(self, positions: _Positions) -> None:
-        """Answer ranks whose group's timeout has passed: recover, wait for Keepstep, or let it expire."""
+    async def _watch_timeouts(self, positions: _Positions) -> None:
+        now_s = clock.running_s()
+        period = self._overdue_period
+        if period is None or period.generation != positions.waits.generation:
+            period = _OverduePeriod(generation=positions.waits.generation, since_s=now_s)
+            self._overdue_period = period
+        if now_s >= period.next_report_s:
+            overdue_for_s = now_s - period.since_s
+            period.next_report_s = now_s + min(OVERDUE_PAUSE_SHARE * overdue_for_s, LONGEST_PAUSE_S)
+            await self._report_timeouts(positions, overdue_for_s)
+
+    async def _report_timeouts(self, positions: _Positions, overdue_for_s: float) -> None:
+        """Tell the state machine who waits for whom, in whatever state the job is."""
         views = await self._ask_views()
         finding = await asyncio.to_thread(find_missing_rank, views)
-        stacks, job = await self._ask_stacks(), self._snapshot()
-        if any(stack.is_in_commit_point for stack in stacks.values()):
-            return
-        self._fail(GroupTimedOut())
-        absent = [rank for rank in finding.ranks if rank not in stacks or not stacks[rank].is_blocked]
-        if finding.kind == "outsider" and absent and _can_recover(job):
-            answers = await self._ask("suspect-inactive", {"ranks": absent}, OBSERVATION_TIMEOUT_S)
-            # A node that does not answer may be lost, and its ranks are then replaced too.
-            if any(answer.get("suspected", True) for answer in answers.values()):
-                return
-        if finding.kind in ("outsider", "nobody"):  # no recovery makes mismatched collectives match
-            await self._offer_recovery(positions, views)
-        latest = await self._ask_positions()
-        if latest is None or None in latest.markers.values() or not self._timeouts_apply():
-            return
-        if overdue := [rank for rank in latest.overdue if rank in positions.overdue]:
-            self._log_line(
-                f"the process group's timeout has expired in {name_ranks(overdue)}: {finding.text}\n"
-                + describe_stacks(stacks),
-                "error",
-            )
-            await self._ask("expire-timeouts", {"ranks": overdue})
-
-    async def _offer_recovery(self, positions: _Positions, views: Sequence[RankView]) -> None:
-        """Let the state machine start a recovery for an overdue timeout. If it does, `_timeouts_apply` turns False."""
-        latest = await self._ask_positions()
-        if latest is None or not latest.overdue or latest.markers != positions.markers:
-            return
-        # With gloo the script gets an exception, which it may expect if a rank is late.
         stuck = await asyncio.to_thread(self._retries.find_stuck, views, math.inf)
-        is_fatal = latest.timeout_is_fatal or stuck is not None
-        self._fail(replace(latest.waits, overdue_s=latest.overdue_s, timeout_is_fatal=is_fatal))
-        await asyncio.sleep(CHECK_INTERVAL_S)
+        stacks = await self._ask_stacks()
+        # All this takes seconds, in which the late rank may have arrived.
+        latest = await self._ask_positions()
+        if latest is None or latest.waits.generation != positions.waits.generation:
+            return
+        workers = {view.rank: view.worker for view in views}
+        known_to_wait = {*latest.overdue, *latest.waits.on_host_s, *latest.waits.in_collective_s}
+        lacks_nobody = stuck is not None and finding.kind == "nobody"
+        absent = [] if lacks_nobody else find_absent(views, finding, stacks, known_to_wait)
+        # A rank that holds the GIL is only known to wait if it has entered a call that lacks another rank.
+        not_waiting = latest.waits.holding_gil_s.keys() - {workers[rank] for rank in finding.waiting}
+        waiting = sorted((latest.overdue.keys() & positions.overdue.keys()) - not_waiting)
+        if not waiting:
+            return
+        timeout_s = min(latest.overdue[worker].timeout_s for worker in waiting)
+        self._fail(
+            GroupTimedOut(
+                waits=latest.waits,
+                waiting=tuple(waiting),
+                timeout_s=timeout_s,
+                waited_s=timeout_s + overdue_for_s,
+                effect=max(latest.overdue[worker].effect for worker in waiting),
+                absent=tuple(workers[rank] for rank in absent),
+                is_held_by_keepstep=any(stack.is_in_commit_point for stack in stacks.values()),
+                is_mismatch=finding.kind not in ("outsider", "nobody"),
+                lacks_nobody=lacks_nobody,
+                unanswered=tuple(node for node, marker in latest.markers.items() if marker is None),
+                finding=f"{name_ranks(absent)} had not arrived"
+                if absent and not finding.ranks
+                else finding.text,
+                stacks=describe_stacks(stacks),
+                absent_stacks=describe_stacks({rank: stacks[rank] for rank in absent if rank in stacks}),
+            )
+        )
 
     async def _watch_missing_ranks(self) -> None:
         pause_s, due_s, logged = MIN_STALL_S, 0.0, False
@@ -411,6 +431,27 @@ class StallDetector:
                 about: dict[str, Any] = {"workers": workers}
                 await self._ask_all([node], "waited-for", about, ANSWER_TIMEOUT_S)
         return finding.text
+
+
+def _reported_timeouts(answers: Mapping[str, Mapping[str, Any]]) -> dict[int, _Overdue]:
+    running_s = [answer["script_s"] for answer in answers.values() if answer.get("script_s") is not None]
+    # A rank may be late because Keepstep held it up after the last update, for a drill or a save.
+    script_s = min(running_s, default=math.inf)
+    return {
+        wait["worker"]: _Overdue(wait["timeout_s"], TimeoutEffect(wait["effect"]))
+        for answer in answers.values()
+        for wait in answer.get("overdue", ())
+        if wait["timeout_s"] <= script_s
+    }
+
+
+def _unreported_timeouts(waits: RanksStalled, timeout_s: float) -> dict[int, _Overdue]:
+    """Return the ranks that cannot time their own waits, as when a launch blocks on a full queue with the GIL held."""
+    return {
+        worker: _Overdue(timeout_s, TimeoutEffect.EXITS)
+        for worker, blocked_s in waits.holding_gil_s.items()
+        if blocked_s >= timeout_s + GROUP_TIMEOUT_GRACE_S
+    }
 
 
 def _can_recover(job: Mapping[str, Any]) -> bool:

@@ -6,7 +6,7 @@ So the ranks' stacks must also show that they are blocked.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from keepstep.core.detection.desync import (
@@ -86,6 +86,25 @@ def confirms(stacks: Mapping[int, RankStack], finding: DesyncFinding) -> bool:
         and not (finding.kind == "deadlock" and stack.has_script_threads)
         for stack in involved
     )
+
+
+def find_absent(
+    views: Sequence[RankView],
+    finding: DesyncFinding,
+    stacks: Mapping[int, RankStack],
+    waiting: Collection[int],
+) -> list[int]:
+    """Return the ranks that others wait for, and that wait for nobody.
+
+    Args:
+        waiting: The workers that are known to wait.
+    """
+    if finding.kind == "nobody":
+        # After a recovery, a collective is only recorded once its new communicator has connected, which needs all ranks.
+        awaited = [view.rank for view in views if view.worker not in waiting and view.phase == "STEP"]
+    else:
+        awaited = list(finding.ranks) if finding.kind == "outsider" else []
+    return [rank for rank in awaited if rank not in stacks or not stacks[rank].is_blocked]
 
 
 def describe_stacks(stacks: Mapping[int, RankStack]) -> str:

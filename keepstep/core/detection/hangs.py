@@ -100,7 +100,6 @@ class Suspicion:
     since_s: float
     evidence: Mapping[str, Any] = field(default_factory=dict)
     sample: Sample | None = None  # progress since this sample refutes the suspicion; None: irrefutable
-    group_timed_out: bool = False  # see `WorkerSuspected`
 
 
 @dataclass(slots=True)

@@ -8,6 +8,7 @@ from typing import Any
 
 from keepstep.core.message import AgentEvent, Event, GenerationEvent, ResentEvent, message
 from keepstep.core.repeated_step import StepComparison
+from keepstep.core.timeouts import TimeoutEffect
 
 # ---- worker failures ------------------------------------------------------------------------------
 
@@ -38,17 +39,13 @@ class WorkerExited(AgentEvent):
 
 @message("WorkerSuspected")
 class WorkerSuspected(AgentEvent):
-    """A live worker is stopped, or is hung while other ranks wait for it. `evidence` holds diagnostics.
-
-    With `group_timed_out`, the ranks that wait for it have reached their process group's timeout.
-    """
+    """A live worker is stopped, or is hung while other ranks wait for it. `evidence` holds diagnostics."""
 
     worker: int
     reason: str
     published: int = 0
     evidence: Mapping[str, Any] = field(default_factory=dict)
     first_evidence_s: float | None = None
-    group_timed_out: bool = False
 
 
 @message("WorkerContinued")
@@ -163,11 +160,6 @@ class RanksAwaited(Event):
     waited_s: float = 0.0
 
 
-@dataclass(frozen=True, slots=True)
-class GroupTimedOut(Event):
-    """A rank has waited for longer than its process group's timeout."""
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CollectiveStalled(Event):
     """All members have entered a collective that does not advance, and could repeat it. `worker` is one of them."""
@@ -206,3 +198,35 @@ class RanksStalled(Event):
     def all_waits_s(self) -> dict[int, float]:
         """Return the union of the mappings."""
         return {**self.in_kernel_s, **self.in_collective_s, **self.on_host_s, **self.holding_gil_s}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroupTimedOut(Event):
+    """Ranks have waited for longer than their process group's timeout. It is repeated while they do.
+
+    Attributes:
+        waiting: Their workers.
+        waited_s: How long they have waited, at least.
+        effect: The worst effect that the timeout would have on one of them.
+        absent: The workers that they wait for, and that wait for nobody.
+        is_held_by_keepstep: Some rank runs Keepstep's own code, such as a save or a restore.
+        is_mismatch: The ranks have made calls that can never match.
+        lacks_nobody: All members of a collective have entered it.
+        unanswered: The nodes that have not said where their ranks are.
+        finding: A sentence about who waits for whom.
+        stacks: The stacks of all ranks, and `absent_stacks` those of the absent ones.
+    """
+
+    waits: RanksStalled
+    waiting: tuple[int, ...]
+    timeout_s: float
+    waited_s: float
+    effect: TimeoutEffect = TimeoutEffect.RAISES
+    absent: tuple[int, ...] = ()
+    is_held_by_keepstep: bool = False
+    is_mismatch: bool = False
+    lacks_nobody: bool = False
+    unanswered: tuple[str, ...] = ()
+    finding: str = ""
+    stacks: str = ""
+    absent_stacks: str = ""

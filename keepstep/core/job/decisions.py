@@ -69,6 +69,7 @@ from keepstep.core.job.scheduling.node_groups import placement_deadlines, reserv
 from keepstep.core.job.scheduling.preemption import preemption_deadlines, request_machine
 from keepstep.core.job.scheduling.spare_checks import advance_checks, check_deadlines
 from keepstep.core.job.startup import advance_startup, restart_all_ranks
+from keepstep.core.job.suspicions.timeouts import restore_deadline_s
 from keepstep.core.job.waiting import refill_later, wait_for, waiting_deadlines
 from keepstep.core.ranks import changed_ranks
 from keepstep.core.state.checkpoints import LastSave
@@ -194,7 +195,7 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
         deadlines = [*_spare_deadlines(state), *migration_deadlines(state), *drill_deadlines(state, now_s)]
     deadlines += [*preemption_deadlines(state, now_s), state.protection.required_by_s]
     deadlines += [state.protection.commit_expected_s, rehearsal_deadline_s(state)]
-    deadlines += [*checkpoint_deadlines(state), state.exception_retries.decide_s]
+    deadlines += [*checkpoint_deadlines(state), state.exception_retries.decide_s, restore_deadline_s(state)]
     deadlines += [*resize_deadlines(state, now_s), outage_deadline_s(state, now_s), last_resort_due_s(state)]
     due = [mark for mark in (*deadlines, state.suspicions.due_s, broadcast_due_s(state)) if mark is not None]
     return max(now_s, min(due)) if due else None

@@ -162,6 +162,7 @@ from keepstep.core.job.suspicions.costs import script_timeouts_changed
 from keepstep.core.job.suspicions.records import refute_if_returned
 from keepstep.core.job.suspicions.silence import judge_suspects
 from keepstep.core.job.suspicions.stalls import collective_stalled, ranks_stalled
+from keepstep.core.job.suspicions.timeouts import group_timed_out, judge_restores
 from keepstep.core.job.suspicions.workers import ranks_awaited, worker_suspected, workers_continued
 from keepstep.core.process_status import describe_status
 from keepstep.core.state.job_config import JobConfig
@@ -204,6 +205,7 @@ class JobMachine:
         elif state.phase is not JobPhase.OVER:
             self._take(event, now_s)
             judge_suspects(state, now_s)
+            judge_restores(state, now_s)
             count_unexplained_failures(state, now_s)
             advance_gpu_layout(state)
             advance_policy(state, now_s)
@@ -371,7 +373,7 @@ class JobMachine:
             case RanksAwaited():
                 ranks_awaited(state, event, now_s)
             case GroupTimedOut():
-                state.suspicions.group_timed_out(now_s)
+                group_timed_out(state, event, now_s)
             case CollectiveStalled():
                 collective_stalled(state, event, now_s)
             case Ticked():

@@ -52,7 +52,7 @@ def failure_reported(state: JobState, event: FailureReported, now_s: float) -> N
         return
     if state.moves.pending and event.generation == state.newest.number - 1:
         # The commit barrier can no longer signal the switch, so recover by forcing it now.
-        force_switch(state, f"{state.name(event.worker)} reports: {event.reason}")
+        force_switch(state, f"{state.name(event.worker)} reports: {event.reason}", now_s)
     if event.generation != state.newest.number:
         return
     advance_published(state, event.worker, event.published)
@@ -108,9 +108,8 @@ def recovery_planned(state: JobState, event: NodeRecoveryPlanned, now_s: float) 
         return
     if state.moves.pending:
         first = members[0]
-        force_switch(state, f"{state.name(first)} has entered generation {event.generation}")
-        if state.incident is not None:  # until then it was waiting for the switch step
-            state.incident.announced_s = now_s - event.connected_s[first] - event.voted_s.get(first, 0.0)
+        entered_s = now_s - event.connected_s[first] - event.voted_s.get(first, 0.0)
+        force_switch(state, f"{state.name(first)} has entered generation {event.generation}", entered_s)
     if event.target is None:
         state.log(f"generation {event.generation}: {event.reason}", "error")
         incident = state.open_incident("complaint", event.reason, now_s, None, None)

@@ -16,6 +16,7 @@ from keepstep.core.job.protection.script_restarts import failure_outcome
 from keepstep.core.job.protection.shared_mirrors import sharing_status
 from keepstep.core.job.retries.rehearsal import why_reject_rehearsal
 from keepstep.core.job.scheduling.spare_checks import passed_all_checks
+from keepstep.core.job.suspicions.costs import script_timeout_s
 from keepstep.core.state.incident import REHEARSAL
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
@@ -108,6 +109,7 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "restarts": state.restarts.total,
         "waiting": _waiting(state),
         "awaited": _awaited(state),
+        "script_timeout_s": script_timeout_s(state),
         "moves": [move.body() for _, move in sorted(state.moves.by_rank.items())],
         "fill": [job.body() for job in state.fill.jobs.values()],
         "draining": dict(state.moves.draining),

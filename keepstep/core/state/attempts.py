@@ -41,9 +41,17 @@ class RecoveredStall(NamedTuple):
     waited_s: float
 
 
+class ExpiredTimeout(NamedTuple):
+    """A timeout that makes the `waiting` workers fail at `step`. `reason` names the ranks that hung."""
+
+    step: int
+    waiting: frozenset[int]
+    reason: str
+
+
 @dataclass(slots=True, kw_only=True)
 class StallHistory:
-    """The state of `keepstep.core.job.suspicions.stalls`.
+    """The state of `keepstep.core.job.suspicions.stalls` and `keepstep.core.job.suspicions.timeouts`.
 
     Attributes:
         watched_s: By worker, the length of a stall that would lead to a recovery if it went on.
@@ -54,6 +62,8 @@ class StallHistory:
         awaited: The blocked workers with a shard's last copy, once that has been logged.
         blocked: The workers that held the GIL in the last sample, which was taken at `blocked_at_step`.
         recovered: The incident of the last stalled GPU, and how long that stall had lasted.
+        hung_ranks: By step, the ranks that were given up as hung, each time. A later controller grants new attempts.
+        restored_generation: The last generation whose replacements were judged at their deadline.
     """
 
     watched_s: dict[int, float] = field(default_factory=dict)
@@ -65,6 +75,9 @@ class StallHistory:
     blocked: frozenset[int] = frozenset()
     blocked_at_step: int = 0
     recovered: RecoveredStall | None = None
+    hung_ranks: dict[int, list[frozenset[int]]] = field(default_factory=dict)
+    expired: ExpiredTimeout | None = None
+    restored_generation: int | None = None
 
     def holding_gil(self, published: int) -> frozenset[int]:
         return self.blocked if published == self.blocked_at_step else frozenset()

@@ -212,6 +212,8 @@ class Incident:
     resolution: str = ""
     announced_s: float | None = None
     warm_up_began_s: float | None = None
+    last_step_s: float | None = None  # before it opened, if known; not in the ledger
+    idle_s: float = 0.0  # spent waiting for hung ranks and in generations without a vote; not in the ledger
     closed_s: float | None = None
     connect_s: float = 0.0
     vote_s: float = 0.0

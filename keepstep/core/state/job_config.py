@@ -117,6 +117,7 @@ class JobConfig:
     probe_slack_s: float = 0.2
     switch_timeout_s: float = 60.0
     scale_switch_timeout: bool = True
+    members_timeout_s: float | None = None
     stall_timeout_s: float | None = None
     collective_timeout_s: float | None = None
     hang_timeout_s: float | None = None

@@ -600,11 +600,21 @@ class JobState:
             return "rank"
         return "restart" if self.lifecycle.restarting else "spare"
 
-    def kill(self, number: int, reason: str, grace_s: float = 0.0, signal: str = "SIGTERM") -> None:
+    def kill(
+        self,
+        number: int,
+        reason: str,
+        grace_s: float = 0.0,
+        signal: str = "SIGTERM",
+        *,
+        is_hung: bool = False,
+    ) -> None:
         worker = self.members.workers[number]
         if worker.alive:
             worker.stage = WorkerStage.ENDING
-            self.actions.append(KillWorker(worker=number, reason=reason, grace_s=grace_s, signal=signal))
+            self.actions.append(
+                KillWorker(worker=number, reason=reason, grace_s=grace_s, signal=signal, is_hung=is_hung)
+            )
 
     def release(self, workers: tuple[int, ...], *, abort: bool = True) -> None:
         for number in workers:
@@ -626,6 +636,12 @@ class JobState:
         rank = 0 if self.config.world_size == 1 else 1 + worker.number % others
         self.actions.append(StandBy(worker=worker.number, rehearse_rank=rank))
 
+    def _last_step_s(self) -> float | None:
+        """Return when the last step was published, or None if this controller has not seen that."""
+        timer = self.moves.step_timer
+        is_inherited = self.progress.published_before is not None and not timer.intervals_s
+        return None if timer.last is None or is_inherited else timer.last[1]
+
     def open_incident(
         self, cause: str, reason: str, now_s: float, first_evidence_s: float | None, victim: Victim | None
     ) -> Incident:
@@ -641,6 +657,7 @@ class JobState:
                 opened_s=now_s,
                 first_evidence_s=evidence_s,
                 unverified=self.why_unverified() or "",
+                last_step_s=self._last_step_s(),
             )
             kind = "incident"
         else:

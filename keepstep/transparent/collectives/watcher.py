@@ -6,6 +6,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator
 
+from keepstep.core.actions import ExpireTimeout
 from keepstep.core.events import ScriptFailed
 from keepstep.core.job.protection.self_checks import RECORD_CHECK
 from keepstep.core.process_status import RANKS_MISSING
@@ -52,6 +53,7 @@ class WaitWatcher:
         self._issuer = issuer
         self.alignment = AlignmentCheck(issuer.log, issuer.table)
         self.clock = TimeoutClock(issuer.log, issuer.direct, issuer.table, session.segment)
+        session.subscribe(ExpireTimeout, lambda _: self.clock.expire())
         self.misaligned = False
         self.on_poll: Callable[[], None] = lambda: None
         self._ended = threading.Event()  # no more commit points follow

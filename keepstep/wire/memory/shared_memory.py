@@ -54,8 +54,8 @@ _WORD_LOOP_EXIT = 23
 _WORD_STEPS_TIMED, _WORD_STEPS_NS, _WORD_GATES, _WORD_GATES_NS, _WORD_RECORD_SIZE = range(24, 29)
 _WORD_NCCL_SETUP_NS = 39
 _WORD_STATE_BYTES, _WORD_STARTUP_NS, _WORD_INHERITED_STEP_NS = range(40, 43)
-_WORD_OVERDUE_MS, _WORD_EXPIRED, _WORD_STALLED_MS = 43, 44, 45
-_WORD_HEARTBEAT_NS, _WORD_WAIT, _WORD_USES_GPU, _WORD_TIMEOUT_IS_FATAL = range(46, 50)
+_WORD_OVERDUE_MS, _WORD_STALLED_MS = 43, 45
+_WORD_HEARTBEAT_NS, _WORD_WAIT, _WORD_USES_GPU, _WORD_TIMEOUT_EFFECT = range(46, 50)
 # For `standstill.py`. Generations are stored plus one, so that 0 means none.
 _WORD_NCCL_GENERATION, _WORD_PAUSED_GENERATION, _WORD_PAUSED_UNTIL_NS = range(50, 53)
 _WORD_SAMPLED_NS, _WORD_CHANGED_NS, _WORD_QUIET_NS = range(53, 56)
@@ -425,22 +425,12 @@ class WorkerSegment:
 
     @property
     def overdue_s(self) -> float:
-        """The length of a process group's timeout that has passed, or 0. Setting it clears `is_expired`."""
+        """The length of a process group's timeout that has passed, or 0."""
         return self._words[_WORD_OVERDUE_MS] / 1000
 
     @overdue_s.setter
     def overdue_s(self, value: float) -> None:
-        self._words[_WORD_EXPIRED] = 0
         self._words[_WORD_OVERDUE_MS] = math.ceil(1000 * value)
-
-    @property
-    def is_expired(self) -> bool:
-        """Whether the overdue timeout takes effect. The agent sets it."""
-        return bool(self._words[_WORD_EXPIRED])
-
-    @is_expired.setter
-    def is_expired(self, value: bool) -> None:
-        self._words[_WORD_EXPIRED] = value
 
     @property
     def stalled_s(self) -> float:
@@ -452,13 +442,13 @@ class WorkerSegment:
         self._words[_WORD_STALLED_MS] = math.ceil(1000 * value)
 
     @property
-    def timeout_is_fatal(self) -> bool:
-        """Whether the overdue timeout would end the job."""
-        return bool(self._words[_WORD_TIMEOUT_IS_FATAL])
+    def timeout_effect(self) -> int:
+        """The `TimeoutEffect` of the overdue timeout."""
+        return self._words[_WORD_TIMEOUT_EFFECT]
 
-    @timeout_is_fatal.setter
-    def timeout_is_fatal(self, value: bool) -> None:
-        self._words[_WORD_TIMEOUT_IS_FATAL] = value
+    @timeout_effect.setter
+    def timeout_effect(self, value: int) -> None:
+        self._words[_WORD_TIMEOUT_EFFECT] = value
 
     @property
     def wait(self) -> RankWait:

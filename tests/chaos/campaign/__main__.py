@@ -4,6 +4,7 @@
 `--profile megatron` injects those into a Megatron job on one hardware queue.
 `--profile world` changes files and machines between the faults (tests/chaos/campaign/world).
 `--profile healthy` disturbs jobs without any fault (tests/chaos/campaign/healthy), and `healthy-gpu` does so on the stub.
+`--profile hangs` lets ranks hang (tests/chaos/campaign/hangs), and `hangs-gpu` does so on the stub. Neither needs root.
 
 The seed fixes the faults and their order, but not their exact timing. A job that fails prints the command that
 repeats it, and the campaign continues with the next.
@@ -25,6 +26,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.chaos.campaign.hangs import plan as hang_plan
+from tests.chaos.campaign.hangs.run import HangCampaign
 from tests.chaos.campaign.healthy import plan as healthy_plan
 from tests.chaos.campaign.healthy.run import HealthyCampaign
 from tests.chaos.campaign.plan import draw
@@ -40,6 +43,8 @@ MAX_FAILED_JOBS = 10
 PROFILES = {
     "cluster": (draw, Campaign),
     "gpu": (gpu_plan.draw, GpuCampaign),
+    "hangs": (hang_plan.draw, HangCampaign),
+    "hangs-gpu": (hang_plan.draw_gpu, HangCampaign),
     "megatron": (gpu_plan.draw_megatron, GpuCampaign),
     "world": (world_plan.draw, WorldCampaign),
     "healthy": (healthy_plan.draw, HealthyCampaign),
@@ -47,6 +52,8 @@ PROFILES = {
 }
 # The other profiles run jobs until they have injected --faults.
 DEFAULT_JOBS = {
+    "hangs": range(len(hang_plan.PARALLELISMS)),
+    "hangs-gpu": range(len(hang_plan.PARALLELISMS)),
     "healthy": range(len(healthy_plan.CPU_JOBS)),
     "healthy-gpu": range(len(healthy_plan.GPU_JOBS)),
 }

@@ -270,6 +270,9 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
     where = f" at step {worker.step}" if state.is_member(event.worker) else ""
     culprit, by = ("Keepstep", "keepstep") if event.internal else ("the script", "script")
     reason = f"{culprit} failed in {name}{where}: {cause}"
+    expired = state.stalls.expired
+    if expired is not None and event.worker in expired.waiting and expired.step == state.committed_steps():
+        reason = f"{expired.reason}, and {culprit} failed: {cause}"  # this worker has only waited
     until_s = now_s + (state.config.exit_wait_s if event.exits else 0.0)
     state.lifecycle.begin_ending(
         PendingExit(exit_code=1, reason=reason, until_s=until_s, awaits=event.worker, by=by)

@@ -22,6 +22,10 @@ def count_failed_generation(state: JobState, now_s: float) -> None:
     assert state.incident is not None
     announced_s = state.incident.announced_s
     has_timed_out = announced_s is not None and now_s - announced_s >= SHORTEST_TIMEOUT_S
+    assert state.newest is not None
+    has_run_script = state.newest.fresh or state.progress.last_plan_generation == state.newest.number
+    if announced_s is not None and not has_run_script:
+        state.incident.idle_s += now_s - announced_s
     if has_timed_out and state.suspicions.silent is not None:
         return  # it lacked a silent rank, and the wait for that one has its own limit
     state.failed_generations.count += 1

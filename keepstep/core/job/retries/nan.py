@@ -58,7 +58,9 @@ def step_rejected(state: JobState, event: StepRejected, now_s: float) -> None:
     if newest is None or not state.is_member(event.worker) or state.phase.is_exiting:
         return
     if state.moves.pending and event.generation == newest.number - 1:
-        force_switch(state, f"step {event.step} has NaN gradients, so no barrier can signal the switch")
+        force_switch(
+            state, f"step {event.step} has NaN gradients, so no barrier can signal the switch", now_s
+        )
     if event.generation != newest.number:
         return
     worker = state.members.workers[event.worker]

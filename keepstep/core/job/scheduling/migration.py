@@ -322,9 +322,7 @@ def source_stopped(state: JobState, event: MigrationSourceStopped, now_s: float)
     """Announce the planned generation, which its targets wait for in transparent mode."""
     newest = state.newest
     if state.moves.pending and newest and newest.number == event.generation and event.worker in newest.donors:
-        force_switch(state, f"{state.name(event.worker)} has entered generation {event.generation}")
-        if state.incident is not None:  # until now it was waiting for a commit point
-            state.incident.announced_s = now_s
+        force_switch(state, f"{state.name(event.worker)} has entered generation {event.generation}", now_s)
 
 
 def target_ready(state: JobState, event: MigrationTargetReady, now_s: float) -> None:
@@ -410,7 +408,9 @@ def _switch_timed_out(state: JobState, now_s: float) -> None:
     migrations, newest = state.moves, state.newest
     assert newest is not None
     if not state.transparent:
-        force_switch(state, f"the planned switch did not happen within {migrations.switch_timeout_s:.0f} s")
+        force_switch(
+            state, f"the planned switch did not happen within {migrations.switch_timeout_s:.0f} s", now_s
+        )
         return
     before, migrations.published_at_timeout = migrations.published_at_timeout, state.progress.published
     # The barrier of the switch publishes one step.
@@ -432,9 +432,11 @@ def migration_deadlines(state: JobState) -> list[float | None]:
     return [migrations.switch_until_s if migrations.pending else None, *migrations.evacuations_due_s.values()]
 
 
-def force_switch(state: JobState, why: str) -> None:
+def force_switch(state: JobState, why: str, now_s: float) -> None:
     """Force all members into the planned generation immediately, whichever step they are in."""
     state.moves.pending, state.moves.switch_until_s = False, None
+    if state.incident is not None:  # until now it was waiting for a commit point
+        state.incident.announced_s = now_s
     announce(state, why)
 
 

@@ -208,7 +208,7 @@ def _end_blocked_survivors(state: JobState, event: RanksStalled, now_s: float) -
         text = f"has been blocked in native code for {blocked_s:.0f} s, and cannot join the recovery"
         # The recovery is under way, and NCCL has nothing left to retry.
         costs = WaitCosts(
-            timeout_s=LAST_COPY_FACTOR * limit_s if state.has_checkpoint else math.inf,
+            timeout_s=LAST_COPY_FACTOR * limit_s if state.has_checkpoint else _timeout_s(state),
             lossless_since_s=lossless_if(can_restore(state, {number})),
             chosen_wait_s=limit_s,
         )

@@ -35,7 +35,7 @@ def worker_suspected(state: JobState, event: WorkerSuspected, now_s: float) -> N
     # Only a violation of the protocol is reported without a duration.
     is_proof = event.first_evidence_s is None or VIOLATION in event.evidence
     observation = Observation(symptom=Symptom.PROOF if is_proof else Symptom.INACTIVE, since_s=since_s)
-    if now_s < when_to_act(observation, WaitCosts(timeout_s=_inactivity_timeout_s(state, event))).at_s:
+    if now_s < when_to_act(observation, WaitCosts(timeout_s=_inactivity_timeout_s(state))).at_s:
         return
     if state.lifecycle.finishing and not worker.released:
         # It may only be waiting for ranks that have exited. It is killed if it is reported again.
@@ -47,12 +47,10 @@ def worker_suspected(state: JobState, event: WorkerSuspected, now_s: float) -> N
         record_suspicion(state, observation, now_s, timed_out=True)
 
 
-def _inactivity_timeout_s(state: JobState, event: WorkerSuspected) -> float:
-    if event.group_timed_out:
-        return 0.0
+def _inactivity_timeout_s(state: JobState) -> float:
     if state.config.hang_timeout_s is not None:
         return state.config.hang_timeout_s or math.inf
-    # The waiting ranks time their own groups, except in model-aware mode, whose groups have no timeout.
+    # The waiting ranks time their own groups (see `timeouts`), except in model-aware mode, whose groups have none.
     return math.inf if state.transparent else DEFAULT_HANG_TIMEOUT_S
 
 

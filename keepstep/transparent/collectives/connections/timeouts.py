@@ -2,7 +2,7 @@
 
 The backends never see them while collectives are logged: a survivor waits for as long as a recovery takes. Instead,
 a rank that has waited too long says so in its shared-memory segment, and the controller decides what follows
-(`keepstep.controller.diagnostics.stalls`). It starts a recovery, or gives more time to a peer that Keepstep itself
+(`keepstep.core.job.suspicions.timeouts`). It starts a recovery, or gives more time to a peer that Keepstep itself
 holds up, such as a replacement. Otherwise the timeout expires.
 """
 
@@ -12,6 +12,8 @@ from collections.abc import Hashable
 from typing import NamedTuple
 
 from keepstep import clock
+from keepstep.core.timeouts import TimeoutEffect
+from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.connections.direct import DirectOperations
 from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.transparent.collectives.groups import GroupTable
@@ -48,6 +50,11 @@ class TimeoutClock:
         self.blocked_in: tuple[str, str] | None = None
         self._since_s: dict[Wait, float] = {}
         self._overdue: Wait | None = None
+        self._to_expire: Wait | None = None
+
+    def expire(self) -> None:
+        """Let the timeout that has passed take effect, if any. Any thread may call this."""
+        self._to_expire = self._overdue
 
     def expired(self, link: GenerationGroups | None) -> Wait | None:
         """Return the wait whose timeout has expired, if any. Pass None while reconnecting, which stops the clock."""
@@ -55,17 +62,25 @@ class TimeoutClock:
         waits = [] if link is None else self._waits(link)
         self._since_s = {wait: self._since_s.get(wait, now_s) for wait in waits}
         if (overdue := self._overdue) is not None:
-            if overdue in self._since_s and not segment.is_expired:
+            if overdue in self._since_s and overdue is not self._to_expire:
                 return None
             self._overdue, segment.overdue_s = None, 0.0
             return None if self._since_s.pop(overdue, None) is None else overdue
         self._overdue = next((wait for wait in waits if now_s - self._since_s[wait] > wait.limit_s), None)
         if self._overdue is not None:
-            spec = self._table.specs.get(self._overdue.group)
-            uses_nccl = spec is not None and spec.uses_nccl
-            segment.timeout_is_fatal = uses_nccl and self._overdue.operation != COMMIT_BARRIER
+            segment.timeout_effect = self._effect(self._overdue)
             segment.overdue_s = self._overdue.limit_s
         return None
+
+    def _effect(self, wait: Wait) -> TimeoutEffect:
+        spec = self._table.specs.get(wait.group)
+        if wait.operation != COMMIT_BARRIER:
+            return TimeoutEffect.EXITS if spec is not None and spec.uses_nccl else TimeoutEffect.RAISES
+        # Without the barrier, this rank would wait for the late one in the next step's collective of all ranks.
+        with self._log.lock:
+            used = [*self._log.unlogged, *(name for name, one in self._log.channels.items() if one.issued)]
+        needs_all = spec is not None and any(len(channels.members(name)) == len(spec.ranks) for name in used)
+        return TimeoutEffect.RAISES if needs_all else TimeoutEffect.ENDS_PROTECTION
 
     def _waits(self, link: GenerationGroups) -> list[Wait]:
         waits, position, limit_of = [], (link.generation.number, link.barriers), self._table.timeout_s

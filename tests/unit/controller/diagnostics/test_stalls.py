@@ -13,8 +13,9 @@ import pytest
 from keepstep.controller.diagnostics import stalls
 from keepstep.controller.diagnostics.incidents import IncidentCollector
 from keepstep.controller.diagnostics.stalls import StallDetector
-from keepstep.core.events import CollectiveStalled, NodeProgressed
+from keepstep.core.events import CollectiveStalled, GroupTimedOut, NodeProgressed
 from keepstep.core.job.protection.protection_status import NO_COPY
+from keepstep.core.timeouts import TimeoutEffect
 from keepstep.wire.messages import Answer
 from tests.support.waiting import wait_until_async
 
@@ -325,5 +326,48 @@ def test_a_pause_like_an_earlier_one_is_no_stall(monkeypatch, earlier_s, pause_s
             clock[0] += interval_s
         assert detector.unusual_stall_s() == (pause_s if is_stalled else None)
         detector.close()
+
+    run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("state", ["running", "recovering", "migrating", "rehearsing", "waiting"])
+@pytest.mark.parametrize("holds_gil", [False, True])
+def test_timeout_is_reported_in_every_state(state: str, holds_gil: bool) -> None:
+    class OverdueNodes(Nodes):
+        def _answer(self, node: str, what: str, about: Mapping[str, Any]) -> Answer:
+            summary = json.loads(super()._answer(node, what, about).data) | {"marker": 1, "uses_gpu": True}
+            # Ranks 0 and 1 wait. Rank 2 holds the GIL too, but has entered no call.
+            workers = [one["worker"] for one in self.rank_states[node]]
+            if holds_gil:
+                summary["waits"] = [
+                    {"worker": n, "field": "holding_gil_s", "seconds": 700.0} for n in workers
+                ]
+            elif node == "a":
+                summary["overdue"] = [{"worker": n, "timeout_s": 600.0, "effect": 2} for n in workers]
+            return Answer(request=1, ok=True, data=json.dumps(summary).encode())
+
+    async def scenario() -> None:
+        nodes, events = OverdueNodes(rank_state(0, 5), rank_state(1, 5), rank_state(2, 4)), []
+        job = {
+            "state": state,
+            "incident": {},
+            "generation": 4,
+            "world_size": 3,
+            "protection_mode": "transparent",
+            "script_timeout_s": 600.0,
+        }
+        detector = StallDetector(
+            ask_all=nodes.ask_all,
+            nodes=lambda: ["a", "b"],
+            log_line=lambda *_: None,
+            fail=lambda event: isinstance(event, GroupTimedOut) and events.append(event),
+            snapshot=job.copy,
+        )
+        detector.on_event(progress(7))
+        await wait_until_async(lambda: len(events) >= 2)
+        detector.close()
+        assert (events[0].waiting, events[0].absent, events[0].waits.generation) == ((10, 11), (12,), 4)
+        assert events[0].effect is TimeoutEffect.EXITS and events[1].waited_s > events[0].waited_s == 600.0
 
     run(scenario)

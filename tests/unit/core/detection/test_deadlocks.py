@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from keepstep.core.detection.deadlocks import RankStack, confirms, suspect_deadlock
-from keepstep.core.detection.desync import CallView, GroupView, RankView
+from keepstep.core.detection.deadlocks import RankStack, confirms, find_absent, suspect_deadlock
+from keepstep.core.detection.desync import CallView, DesyncFinding, GroupView, RankView
 
 
 def view(rank: int, *calls: tuple[str, int | None], size: int = 2, phase: str = "STEP") -> RankView:
@@ -41,3 +41,10 @@ def test_commit_barrier_only_deadlocks_if_it_cannot_yield() -> None:
     views = [view(0, ("barrier", None)), view(1, phase="GATE")]
     assert suspect_deadlock(views, barriers_yield=True) is None
     assert suspect_deadlock(views, barriers_yield=False) is not None
+
+
+def test_rank_that_runs_the_script_is_absent_even_if_no_call_is_recorded():
+    phases = ["STEP", "STEP", "STEP", "GATE"]
+    views = [RankView(rank=rank, worker=10 + rank, phase=phase) for rank, phase in enumerate(phases)]
+    stacks = {2: RankStack(rank=2, text="", is_blocked=True)}
+    assert find_absent(views, DesyncFinding(kind="nobody", text=""), stacks, waiting={10}) == [1]

@@ -25,6 +25,7 @@ from tests.unit.core.harness import Job, of
 from tests.unit.core.transparent_job import (
     after_controller_restart,
     kill_rank,
+    replace_killed,
     starts,
     training,
     wait_for_ranks,
@@ -262,9 +263,10 @@ def test_workers_that_keep_dying_before_they_need_a_rank_end_the_job_without_a_w
     assert "died while starting" in of(EndJob, job.past)[0].reason
 
 
-def test_survivors_are_not_hung_while_a_replacement_warms_up() -> None:
+def test_survivors_are_not_hung_while_a_replacement_catches_up() -> None:
     job = training()
     kill_rank(job, 1)
+    replace_killed(job)  # one without its state would be given up itself
     idle = WorkerSuspected(worker=0, reason="no activity", evidence={"state": "S"})
     job.advance_time(1800)
     assert not of(KillWorker, job.send(idle))

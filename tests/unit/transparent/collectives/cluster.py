@@ -43,6 +43,7 @@ class Rank:
             device_type="cpu",
             retired_stores=[],
             log=print,
+            subscribe=lambda kind, handler: None,
             checks=SimpleNamespace(failed=lambda *report: None),
             machine=SimpleNamespace(step_count=0),
         )

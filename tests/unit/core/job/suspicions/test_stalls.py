@@ -164,6 +164,15 @@ def test_one_of_the_blocked_replicas_stays():
     assert killed(job) == [0] and job.log_text().count("holds the only copy") == 1
 
 
+def test_blocked_survivor_with_the_last_copy_gets_the_scripts_timeout():
+    job = with_shards("aa")
+    kill_rank(job, 1)
+    stall(job, holding_gil_s={0: 1799.0})
+    assert not killed(job)
+    stall(job, holding_gil_s={0: 1801.0})
+    assert killed(job) == [0]
+
+
 @pytest.mark.parametrize("has_voted", [False, True])
 def test_replica_counts_as_stashed_if_it_restarted_before_the_vote(has_voted):
     job = with_shards("aaa")

@@ -13,6 +13,7 @@ from keepstep.core.events import (
     GroupTimedOut,
     Progressed,
     RanksAwaited,
+    RanksStalled,
     ScriptTimeoutsChanged,
     SelfCheckFailed,
     WorkerContinued,
@@ -156,7 +157,7 @@ def test_status_gives_the_deadline_of_the_suspect_that_it_names() -> None:
 def test_shorter_timeout_of_a_group_ends_the_wait() -> None:
     job = with_shards("ab")
     stop(job, 1, seconds=60)
-    job.send(GroupTimedOut())
+    job.send(GroupTimedOut(waits=RanksStalled(generation=0), waiting=(0,), timeout_s=50.0, waited_s=55.0))
     assert killed(job) == [1]
 
 
@@ -168,13 +169,10 @@ def test_stopped_spare_gets_no_rank() -> None:
     assert job.generation.ranks == (3, 1)
 
 
-@pytest.mark.parametrize(
-    ("config", "group_timed_out", "is_killed"),
-    [({}, False, False), ({}, True, True), ({"hang_timeout_s": 600.0}, False, True)],
-)
-def test_running_rank_gets_the_scripts_own_timeout(config, group_timed_out, is_killed) -> None:
+@pytest.mark.parametrize(("config", "is_killed"), [({}, False), ({"hang_timeout_s": 600.0}, True)])
+def test_running_rank_gets_the_scripts_own_timeout(config, is_killed) -> None:
     job = with_shards("aa", **config)
-    job.send(replace(suspicion(0), first_evidence_s=job.now_s, group_timed_out=group_timed_out), after_s=5000)
+    job.send(replace(suspicion(0), first_evidence_s=job.now_s), after_s=5000)
     assert bool(killed(job)) == is_killed
 
 
