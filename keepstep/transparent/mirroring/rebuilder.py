@@ -60,7 +60,11 @@ class TransparentRebuilder:
     def before_vote(self, *, is_held: bool) -> None:
         """Set the lineages that the vote lists. `is_held` if a replica is alive, so that no stash is needed."""
         if self.result is None or self._lineage is None:
-            self._lookup.before_vote(() if is_held else replica_ranks(self._tensors))
+            replicas = replica_ranks(self._tensors)
+            # A replica without a mirror of its own stashes under the first rank, if the vote makes it restart.
+            is_first = self._session.rank == min(replicas, default=None)
+            has_stashers = is_first and not all(map(self._session.directory.mirror_node, replicas))
+            self._lookup.before_vote(() if is_held else replicas, awaits_stash=is_held and has_stashers)
         else:
             self._session.machine.mirrored = (self._lineage,)
 

@@ -42,6 +42,7 @@ class MirrorLookup:
         # By node; never voted again, or recovery would not end.
         self._failed: set[tuple[str, Lineage]] = set()
         self._owner = -1  # under whose rank they are stored
+        self._awaits_stash = False
         session.on_abort.append(self.close)
 
     @property
@@ -54,16 +55,18 @@ class MirrorLookup:
         """The rank whose mirrors the last lookup has opened."""
         return self._owner
 
-    def before_vote(self, replicas: Sequence[int] = ()) -> None:
+    def before_vote(self, replicas: Sequence[int] = (), *, awaits_stash: bool = False) -> None:
         """Set the lineages that the vote lists. Call before `Connected`.
 
         Args:
             replicas: The ranks whose stash to look for unless this rank has a mirror to itself. It is stored under
                 the lowest.
+            awaits_stash: A live replica may yet stash under this rank, so the lookup must not fence it.
         """
         session = self._session
         rank = self._session.rank
         self.close()
+        self._awaits_stash = awaits_stash
         if not session.machine.needs_mirror or rank is None:
             mirrored = self.earlier_steps()
         elif session.directory.mirror_node(owner := session.directory.mirror_owner(rank)):
@@ -175,7 +178,7 @@ class MirrorLookup:
         # Only the rank's own successor fences earlier writers, and a stash without a mirror has none.
         fences = (
             rank == session.rank
-            and not is_writer
+            and not (is_writer or self._awaits_stash)
             and not (replicas and not session.directory.mirror_node(rank))
         )
         generation = session.generation_number if fences else None

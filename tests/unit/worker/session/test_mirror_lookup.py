@@ -48,6 +48,12 @@ def test_only_the_owners_successor_fences_a_shared_mirror(rank: int, fencing_gen
     assert (session.machine.mirrored, lookup.is_own) == (("step 5",), rank == 0)
 
 
+def test_successor_does_not_fence_a_replica_that_may_stash() -> None:
+    session = replica_session(0)
+    mirror_lookup.MirrorLookup(session, usable=lambda _: []).before_vote(awaits_stash=True)
+    assert session.mirrors.lookup.call_args.args == (0, None)
+
+
 def test_owner_waits_for_the_keys_of_the_replicas_that_rebuild() -> None:
     courses = (Course.REBUILD, Course.RECEIVE, Course.REBUILD)
     owner = replica_session(0, courses)
