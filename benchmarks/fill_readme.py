@@ -88,6 +88,12 @@ TABLES = {
         },
         "7B shard: time that the mirror adds on the queue, in transparent and in model-aware mode": "{shard_lost_ms:.0f} ms, {shard_aware_lost_ms:.0f} ms",
         "7B shard: sent to the mirror per step, which is not in that time": "{shard_sent_gb:.1f} GB",
+        **{
+            f"Shared mirror of {model}: time on the queue, wait for the gradients' transfer, time added (in model-aware mode)": (
+                f"{{{key}_lost_ms:.0f}} ms, {{{key}_transfer_ms:.0f}} ms, {{{key}_added:.0%}} ({{{key}_aware_added:.0%}})"
+            )
+            for model, key in (("ResNet-50", "shared_vision"), ("a 0.9B Llama", "shared_llama"))
+        },
     },
     "doctor_cost": {
         "Host time added to a step: DDP, DDP in model-aware mode, FSDP2": "{ddp_host_ms:.1f} ms, {aware_ddp_host_ms:.1f} ms, {sharded_host_ms:.1f} ms",

@@ -9,11 +9,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 # benchmarks/fill_readme.py writes these from benchmarks/published.json. The host's times are those that a GPU waits.
-DDP_HOST_MS = 5.59
-AWARE_DDP_HOST_MS = 1.24
-SHARDED_HOST_MS = 7.82
-MIRROR_HOST_MS = 2.16
-AWARE_MIRROR_HOST_MS = 5.09
+DDP_HOST_MS = 4.52
+AWARE_DDP_HOST_MS = 0.954
+SHARDED_HOST_MS = 5.84
+MIRROR_HOST_MS = 2.09
+AWARE_MIRROR_HOST_MS = 4.82
 MIRROR_KERNELS_MS_PER_GB = 4
 
 LOCAL_BYTES_PER_S = 20e9  # assumed from each GPU to host memory
