@@ -91,7 +91,7 @@ class Decision:
         }
 
 
-class DeferredSignal(NamedTuple):
+class PostponedHealthSignal(NamedTuple):
     """A signal that arrived during setup, and the time of its arrival."""
 
     signal: SignalSeen
@@ -123,7 +123,7 @@ class PolicyEngine:
     recurred: set[tuple[str, int]] = field(default_factory=set)
     verdicts: dict[Place, dict[str, Any]] = field(default_factory=dict)  # newest decision for each place
     last_decision: int = 0  # the number of the newest decision in the ledger
-    deferred: dict[tuple[object, ...], DeferredSignal] = field(default_factory=dict)
+    deferred: dict[tuple[object, ...], PostponedHealthSignal] = field(default_factory=dict)
     restored: list[Mapping[str, Any]] = field(default_factory=list)  # an earlier controller's decisions
     exonerated: list[Place] = field(default_factory=list)  # places whose rank was just as slow elsewhere
     shared: SharedSignals = field(default_factory=SharedSignals)
@@ -142,7 +142,7 @@ class PolicyEngine:
             if (slot := new_slot(signal.node, signal.slot)) is None:
                 del self.deferred[key]
             else:
-                self.deferred[key] = DeferredSignal(replace(signal, slot=slot), seen_s)
+                self.deferred[key] = PostponedHealthSignal(replace(signal, slot=slot), seen_s)
 
     def judge(self, signal: SignalSeen, where: AffectedRanks, now_s: float) -> Decision | None:
         """Return the decision that a signal triggers, if any. Pass it to `settle` even if it is not executed."""

@@ -20,7 +20,7 @@ LOCAL_BYTES_PER_S = 20e9  # assumed from each GPU to host memory
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StepInputs:
+class ModelledJob:
     """What the model needs to know of a job.
 
     Attributes:
@@ -61,7 +61,7 @@ class StepPrediction:
         return self.host_s + self.kernels_s + self.wait_s
 
 
-def predict_step(job: StepInputs) -> StepPrediction:
+def predict_step(job: ModelledJob) -> StepPrediction:
     ddp_host_ms = AWARE_DDP_HOST_MS if job.is_model_aware else DDP_HOST_MS
     host_ms = ddp_host_ms if job.layout == "ddp" else SHARDED_HOST_MS
     if not job.mirrored_bytes:

@@ -39,7 +39,7 @@ FSDP = gpu_results.KillTrial(
     plain_before=RESULT,
     plain_after=RESULT,
 )
-JOB = step_model.StepInputs(layout="ddp", plain_step_s=0.1, gradient_bytes=4 * 10**8, mirrored_bytes=0)
+JOB = step_model.ModelledJob(layout="ddp", plain_step_s=0.1, gradient_bytes=4 * 10**8, mirrored_bytes=0)
 
 
 def reports(changed: str = "", since: int = 0) -> RunReports:

@@ -27,7 +27,7 @@ from keepstep.core.job.scheduling.probation import begin_probation, clear_probat
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.network import signals as network
 from keepstep.core.policy import xids
-from keepstep.core.policy.engine import AffectedRanks, Decision, DeferredSignal, Place, insert_bounded
+from keepstep.core.policy.engine import AffectedRanks, Decision, Place, PostponedHealthSignal, insert_bounded
 from keepstep.core.policy.rules import SCHEDULERS, PolicyAction, Rule
 from keepstep.core.policy.shared_signals import Symptom, symptom_of
 from keepstep.core.state.job_state import JobState
@@ -47,7 +47,7 @@ def signal_seen(state: JobState, event: SignalSeen, now_s: float) -> None:
     _prolong_probations(state, event, now_s)
     if state.lifecycle.restarting or not state.progress.setup_over:
         key = (event.source, event.kind, event.code, event.node, event.slot, event.device)
-        insert_bounded(state.policy.deferred, key, DeferredSignal(event, now_s))
+        insert_bounded(state.policy.deferred, key, PostponedHealthSignal(event, now_s))
         return
     _evaluate(state, event, now_s, now_s)
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from keepstep.client.step_reports import RunReports
 from keepstep.core.text import size
-from keepstep.tools.cost.step_model import StepInputs, predict_step
+from keepstep.tools.cost.step_model import ModelledJob, predict_step
 from keepstep.tools.doctor.host import Check
 
 RANKS_FOR_ORDER = 3  # a sum of two terms is the same in either order
@@ -199,7 +199,7 @@ def transfer_rate(trials: Sequence[RecoveryTrial], reports: RunReports) -> Check
     )
 
 
-def overhead(protected_s: float, job: StepInputs, prefix: str = "") -> Check:
+def overhead(protected_s: float, job: ModelledJob, prefix: str = "") -> Check:
     """Compare the step times with and without protection, and their difference with the model's.
 
     `prefix` starts the names of the check and its figures.
@@ -249,7 +249,7 @@ def overhead(protected_s: float, job: StepInputs, prefix: str = "") -> Check:
 
 def costs(protected: RunResult, plain: RunResult, layout: str, prefix: str = "") -> Iterator[Check]:
     """Report a job's step time and memory against torchrun's. The job without a `prefix` is the model-aware one."""
-    job = StepInputs(
+    job = ModelledJob(
         layout=layout,
         is_model_aware=not prefix,
         plain_step_s=plain.step_s,
