@@ -82,6 +82,7 @@ NOT_DRILLED_HERE = {
     "lightning_fabric.py": "drilled in test_libraries.py",
     "lightning_sharded.py": "drilled in test_libraries.py",
     "long_log.py": "drilled in test_long_logs.py",
+    "llama_plan.py": "drilled in test_tensor_parallel.py",
     "long_run.py": "drilled in test_long_runs.py",
     "long_segments.py": "drilled in test_long_segments.py",
     "loses_protection.py": "unprotected on purpose",

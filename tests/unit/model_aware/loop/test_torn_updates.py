@@ -23,6 +23,7 @@ class Rank:
         self.groups.set_state(place=ScriptPlace.AFTER_BARRIER)
         self.session = Mock(groups=self.groups)
         self.session.checks.disabled = False
+        self.session.directory.mirror_sharers.return_value = ()
         self.session.link.welcome.redundancy = redundancy
         self.session.protected.partitioned = []
         self.session.protected.parameters.return_value = {"weight": Mock(spec=DTensor)}
@@ -46,6 +47,15 @@ def test_protection_is_turned_off_only_once_the_rank_gets_no_mirror(node: str) -
     rank.session.directory.mirrors_pending, rank.assignment.node = False, node
     rank.guard.check_mirrored()
     assert rank.session.checks.disable.called == (not node)
+
+
+def test_replica_that_shares_a_mirror_asks_for_its_own() -> None:
+    rank = Rank()
+    rank.session.directory.mirror_sharers.return_value = (1,)
+    rank.session.protected.parameters.return_value = {}
+    rank.update()
+    rank.guard.check_mirrored()
+    assert rank.assignment.require.called and not rank.misplaced.called
 
 
 def test_collective_is_misplaced_without_redundancy_or_outside_the_optimizer() -> None:

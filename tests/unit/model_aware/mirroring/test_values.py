@@ -33,6 +33,7 @@ class Rank:
             totals=self.totals,
         )
         recorder = Mock(recorded_buffers=(), gradients=Mock(reused=reuses_gradients))
+        recorder.gradients.shardings.return_value = {}
         recorder.record_of.return_value = b""
         self.tracker = ValueTracker(protected, recorder)
         self.at_start = self.tracker.begin_step(Lineage())
