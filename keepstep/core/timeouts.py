@@ -19,9 +19,10 @@ _KEPT_INTERVALS = 8
 class TimeoutEffect(enum.IntEnum):
     """The effect of a process group's timeout on the rank that waits. A higher value is worse."""
 
-    ENDS_PROTECTION = 0  # only the commit barrier gives way, and the script may not need the late rank
-    RAISES = 1  # a gloo collective raises, now or in the next step
-    EXITS = 2  # as after any timeout of NCCL
+    IS_CAUGHT = 0  # a collective of an additional gloo group raises, and the script has a handler for that
+    ENDS_PROTECTION = 1  # only the commit barrier gives way, and the script may not need the late rank
+    RAISES = 2  # a gloo collective raises, now or in the next step
+    EXITS = 3  # as after any timeout of NCCL
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -21,7 +21,12 @@ FAILING = {
     "exception": ("mismatched collectives", "ValueError: bad sample", "Stack of rank 0", "Stack of rank 1"),
     "barrier": ("rank 0 called barrier", "in before_update"),
     "receives": ("the ranks are deadlocked", "in before_forward"),
-    "loop": ("timeout has expired in rank 1", "in spin", "Timed out after 2 s in allreduce"),
+    "loop": (
+        "timeout has expired in rank 1",
+        "in spin",
+        "Timed out after 2 s in allreduce",
+        "rank 0 hung at step 5",
+    ),
     "late-loop": ("did not reach optimizer.step()", "Timed out"),
     "unprotected-hang": ("Timed out",),
     "new-group": ("Timed out after 2 s in new_group()",),
@@ -42,6 +47,12 @@ def test_only_jobs_that_cannot_continue_are_ended(tmp_path_factory: pytest.TempP
         }
     faults = [fault for case, future in futures.items() if (fault := _fault(case, future.result()))]
     assert not faults, "\n".join(faults)
+
+
+def test_script_that_catches_a_timeout_trains_on(tmp_path: Path) -> None:
+    outcome = run_protected(tmp_path, JobDescription("stuck.py", ["caught"]))
+    assert outcome.exit_code == 0 and (outcome.outputs / "caught").exists(), outcome.describe()
+    assert not outcome.incidents, outcome.describe()
 
 
 def test_a_suspension_does_not_count_towards_the_timeout_of_a_collective(tmp_path: Path) -> None:

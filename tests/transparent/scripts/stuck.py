@@ -22,6 +22,7 @@ peer = 1 - rank
 torch.manual_seed(0)
 model = DistributedDataParallel(nn.Linear(8, 8))
 optimizer = torch.optim.Adam(model.parameters())
+side_group = dist.new_group() if CASE == "caught" else None
 if CASE == "unprotected-hang":
     digest = hashlib.sha256()  # no snapshot can hold it
 
@@ -53,6 +54,15 @@ def before_forward(step):
         dist.broadcast(torch.zeros(10_000), src=peer)
     if CASE == "new-group" and rank == 0:
         dist.new_group([0, 1], timeout=TIMEOUT)
+    if CASE == "caught" and rank == 0:
+        while not os.path.exists("caught"):
+            work_a_little()
+    if CASE == "caught" and rank == 1:
+        _set_pg_timeout(TIMEOUT, side_group)
+        try:
+            dist.all_reduce(torch.zeros(1), group=side_group)
+        except RuntimeError:
+            open("caught", "w").close()
     if CASE == "loop" and rank == 0:
         spin()
     if CASE.endswith("hang") and rank == 0 and not os.path.exists("hung"):

@@ -114,6 +114,8 @@ def _act(state: JobState, event: GroupTimedOut, now_s: float) -> None:
     if not hung:
         if can_expire:  # otherwise all ranks are blocked, and `ranks_stalled` has a deadline for that
             _expire(state, event, ())
+    elif event.effect is TimeoutEffect.IS_CAUGHT:
+        _expire(state, event, hung)
     elif _may_replace(state, event, hung, now_s):
         _kill(state, hung, why, event.waited_s, now_s, event.absent_stacks)
     elif not can_expire or _ends_with_save(state, event, hung):

@@ -8,6 +8,8 @@ holds up, such as a replacement. Otherwise the timeout expires.
 
 from __future__ import annotations
 
+import sys
+import threading
 from collections.abc import Hashable
 from typing import NamedTuple
 
@@ -15,6 +17,7 @@ from keepstep import clock
 from keepstep.core.timeouts import TimeoutEffect
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.connections.direct import DirectOperations
+from keepstep.transparent.collectives.connections.handlers import may_catch_error
 from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.transparent.collectives.groups import GroupTable
 from keepstep.transparent.collectives.operations.calls import MESSAGES
@@ -75,7 +78,12 @@ class TimeoutClock:
     def _effect(self, wait: Wait) -> TimeoutEffect:
         spec = self._table.specs.get(wait.group)
         if wait.operation != COMMIT_BARRIER:
-            return TimeoutEffect.EXITS if spec is not None and spec.uses_nccl else TimeoutEffect.RAISES
+            if spec is not None and spec.uses_nccl:
+                return TimeoutEffect.EXITS
+            # A gloo group cannot be used after a timeout, and no training goes on without the default group.
+            frame = sys._current_frames().get(threading.main_thread().ident or 0)
+            is_caught = spec is not self._table.world and may_catch_error(frame)
+            return TimeoutEffect.IS_CAUGHT if is_caught else TimeoutEffect.RAISES
         # Without the barrier, this rank would wait for the late one in the next step's collective of all ranks.
         with self._log.lock:
             used = [*self._log.unlogged, *(name for name, one in self._log.channels.items() if one.issued)]

@@ -344,7 +344,9 @@ def test_timeout_is_reported_in_every_state(state: str, holds_gil: bool) -> None
                     {"worker": n, "field": "holding_gil_s", "seconds": 700.0} for n in workers
                 ]
             elif node == "a":
-                summary["overdue"] = [{"worker": n, "timeout_s": 600.0, "effect": 2} for n in workers]
+                summary["overdue"] = [
+                    {"worker": n, "timeout_s": 600.0, "effect": TimeoutEffect.EXITS} for n in workers
+                ]
             return Answer(request=1, ok=True, data=json.dumps(summary).encode())
 
     async def scenario() -> None:

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from keepstep.core.actions import ExpireTimeout, KillWorker, RescueCheckpoint, SaveFromMemory
+from keepstep.core.actions import Announce, ExpireTimeout, KillWorker, RescueCheckpoint, SaveFromMemory
 from keepstep.core.events import (
     CheckpointOffered,
     GroupTimedOut,
@@ -21,6 +21,7 @@ from keepstep.core.timeouts import TimeoutEffect
 from tests.unit.core.checkpointing_job import CheckpointingJob
 from tests.unit.core.harness import of, report_failure, report_plan
 from tests.unit.core.job.checkpointing.test_memory_save import kill_all, sharded
+from tests.unit.core.job.scheduling.test_migration import prepare, ready, transparent_job
 from tests.unit.core.transparent_job import (
     after_controller_restart,
     kill_rank,
@@ -33,13 +34,13 @@ from tests.unit.core.transparent_job import (
 TIMEOUT_S = 600.0
 
 
-def time_out(job, absent, waited_s=TIMEOUT_S + 5, waits=None, **facts):
-    """Report that all other ranks have waited for those in `absent`."""
+def time_out(job, late, waited_s=TIMEOUT_S + 5, waits=None, **facts):
+    """Report that all other ranks have waited for the `late` ones."""
     workers = job.generation.ranks
     event = GroupTimedOut(
         waits=RanksStalled(generation=job.generation.number, **(waits or {})),
-        waiting=tuple(worker for rank, worker in enumerate(workers) if rank not in absent),
-        absent=tuple(workers[rank] for rank in absent),
+        waiting=tuple(worker for rank, worker in enumerate(workers) if rank not in late),
+        absent=tuple(workers[rank] for rank in late),
         timeout_s=TIMEOUT_S,
         waited_s=waited_s,
         absent_stacks="Stack of the absent rank",
@@ -66,7 +67,7 @@ def expired(actions):
     return [action.worker for action in of(ExpireTimeout, actions)]
 
 
-@pytest.mark.parametrize("effect", TimeoutEffect)
+@pytest.mark.parametrize("effect", sorted(set(TimeoutEffect) - {TimeoutEffect.IS_CAUGHT}))
 def test_absent_rank_is_replaced_and_named(effect):
     job = with_shards("aa")
     [kill] = of(KillWorker, hang(job, 1, effect=effect))
@@ -109,6 +110,11 @@ def test_job_that_may_not_need_the_late_rank_is_not_ended():
     hang(job, 1, effect=TimeoutEffect.ENDS_PROTECTION)
     replace_killed(job)
     assert expired(hang(job, 1, effect=TimeoutEffect.ENDS_PROTECTION)) == [0] and killed(job) == [1]
+
+
+def test_timeout_that_the_script_catches_expires_at_once():
+    job = with_checkpoints()
+    assert expired(hang(job, 1, effect=TimeoutEffect.IS_CAUGHT)) == [0] and not killed(job)
 
 
 def test_rank_that_hangs_at_a_later_step_is_replaced_again():
@@ -157,6 +163,35 @@ def test_report_about_an_earlier_generation_is_ignored():
         waits=RanksStalled(generation=0), waiting=(0,), absent=(1,), timeout_s=1, waited_s=1e6
     )
     assert not job.send(event)
+
+
+def switching():
+    """Return a job of three replicas, in which rank 1 is to migrate from worker 1 to worker 3 at the next step."""
+    job = transparent_job()
+    for rank in range(3):
+        job.send(StateDescribed(worker=rank, rank=rank, step=2, shard="a", place="a"))
+    ready(job, prepare(job, 1))
+    job.advance_time(TIMEOUT_S)
+    assert job.machine.state.moves.pending
+    return job
+
+
+@pytest.mark.parametrize("hung", [0, 1])
+def test_hang_ends_the_wait_for_a_migrations_switch(hung):
+    job = switching()
+    time_out(job, [], absent=(hung,), waiting=(2,))
+    job.die(hung)
+    job.advance_time(0.1)
+    wait_for_ranks(job)
+    assert (
+        killed(job) == [hung] and hung not in job.generation.members and not job.machine.state.moves.pending
+    )
+
+
+def test_stuck_collective_forces_a_migrations_switch():
+    job = switching()
+    [announced] = of(Announce, time_out(job, [], waiting=(0, 1, 2), lacks_nobody=True))
+    assert not announced.ahead and not expired(job.past)
 
 
 # ---- allowances ----
