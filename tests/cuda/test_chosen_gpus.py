@@ -14,7 +14,7 @@ import torch
 
 import keepstep
 from keepstep.transparent.drill.outcome import LOG_NAME
-from tests.cuda.lane import Lane
+from tests.cuda.lane import WITHOUT_NVLINK, Lane
 from tests.integration import jobs
 from tests.integration.nodes import Cluster, permit
 from tests.integration.paused_job import PausedJob, paused_job
@@ -141,7 +141,13 @@ def test_survivor_restarts_in_place_on_its_gpu(stub: Lane) -> None:
 
 def test_restart_of_all_ranks_keeps_the_layout(stub: Lane) -> None:
     faults = [f"rank={rank},step=7,at=backward" for rank in range(2)]
-    job = stub.run((SCRIPT, "--show", "'5,3'"), spares=1, faults=faults, options=("--max-restarts", "1"))
+    job = stub.run(
+        (SCRIPT, "--show", "'5,3'"),
+        spares=1,
+        faults=faults,
+        options=("--max-restarts", "1"),
+        env=WITHOUT_NVLINK,
+    )
     assert job.status == 0 and "restarting all ranks" in job.output, job.output
     assert gpus_by_rank(job.run_dir) == {0: [5, 5], 1: [3, 3]}
     assert sum(note["about"] == "gpus" for note in job.ledger("note")) == 1
