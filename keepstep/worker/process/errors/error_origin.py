@@ -30,7 +30,8 @@ _FORWARDING_MODULES = frozenset(
     }
 )
 _FORWARDING_FUNCTIONS = frozenset({"exit_join", "finish", "_promoted"})
-_SANDBOX_PACKAGE = "keepstep.transparent.sandbox."  # its OSErrors stand for those of the file system
+# Their OSErrors stand for those of the file system.
+_FILE_MODULES = ("keepstep.transparent.sandbox.", "keepstep.transparent.journal.interception")
 _DATA_LOADING_PACKAGES = (
     "keepstep.model_aware.loaders.",
     "keepstep.transparent.loaders.",
@@ -75,7 +76,7 @@ def is_internal(error: BaseException) -> bool:
         return True
     if not ours or any(map(_loads_data, ours)):
         return False
-    if isinstance(error, OSError) and _module(ours[0]).startswith(_SANDBOX_PACKAGE):
+    if isinstance(error, OSError) and _module(ours[0]).startswith(_FILE_MODULES):
         return False
     return not _forwards(ours[0])
 

@@ -9,6 +9,7 @@ import pytest
 
 import keepstep
 from keepstep.transparent.collectives import graph_issuer, issuer
+from keepstep.transparent.journal import interception
 from keepstep.worker.process.errors.error_origin import at_script_line, is_internal
 
 IMPORTS = "import json, torch; from keepstep.model_aware import passthrough as plain; from keepstep.worker.process import devices; from keepstep.worker.session import checks\n"
@@ -53,6 +54,12 @@ def test_errors_below_keepstep_frames(line: str, internal: bool) -> None:
 def test_error_of_a_forwarded_collective_or_graph_is_the_scripts(module) -> None:
     line = f"__name__ = {module.__name__!r}; torch.nn.Linear(2, 2)(torch.ones(3))"
     assert not is_internal(raised_by(line, module.__file__))
+
+
+@pytest.mark.parametrize(("call", "internal"), [("open('/no/such/file')", False), ("1 / 0", True)])
+def test_error_of_a_journaled_file_operation_is_the_scripts(call, internal) -> None:
+    line = f"__name__ = {interception.__name__!r}; {call}"
+    assert is_internal(raised_by(line, interception.__file__)) is internal
 
 
 @pytest.mark.parametrize(
