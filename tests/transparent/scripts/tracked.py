@@ -95,7 +95,11 @@ def lightning():
     return model.losses
 
 
-losses = globals()[sys.argv[1]]()
-if rank == 0:
-    with open("losses.json", "w") as file:
-        json.dump(losses, file)
+def main():
+    losses = globals()[sys.argv[1]]()
+    if rank == 0:
+        with open("losses.json", "w") as file:
+            json.dump(losses, file)
+
+
+sys.exit(main())  # like an installed command. W&B replaces `sys.exit` while the original is on the stack.

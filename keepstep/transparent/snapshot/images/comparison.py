@@ -56,9 +56,14 @@ class Difference:
 
 def alike(a: HeapNode, b: HeapNode) -> bool:
     """Return whether one node's object can stand for the other's."""
-    return a.name == b.name and (
-        a.kind == b.kind or (a.kind in _INTERCHANGEABLE and b.kind in _INTERCHANGEABLE)
-    )
+    if a.name != b.name:
+        return _is_patched_in_one(a, b)
+    return a.kind == b.kind or (a.kind in _INTERCHANGEABLE and b.kind in _INTERCHANGEABLE)
+
+
+def _is_patched_in_one(a: HeapNode, b: HeapNode) -> bool:
+    """Return whether both are one native function, whose name leads to a library's wrapper in only one process."""
+    return {a.kind, b.kind} == {"local", "named"} and a.meta == b.meta
 
 
 def pairs(
@@ -208,6 +213,8 @@ def compare(a: Image, b: Image, *, after_restore: bool = False) -> list[Differen
         if "unread" in (ours.name, theirs.name) or (
             after_restore and (_is_opaque(ours) or theirs.kind == "rule")
         ):
+            continue
+        if _is_patched_in_one(ours, theirs):
             continue
         if not alike(ours, theirs):
             report(pair, None, f"<{ours.name}>", f"<{theirs.name}>")

@@ -6,6 +6,7 @@ import enum
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from types import BuiltinFunctionType, ModuleType
 from typing import Any, ClassVar, NamedTuple, Protocol
 
 from keepstep.transparent.snapshot.images.image import Image
@@ -62,9 +63,15 @@ def reduced(name: str, function: Callable[..., object], *arguments: object) -> D
 
 
 def process_local(obj: object, detail: str = "") -> Description:
-    """Describe an object in whose place a replacement keeps its own."""
+    """Describe an object in whose place a replacement keeps its own.
+
+    For a module's native function, `meta` has the module and the name, which lead to it unless they are patched.
+    """
     name = f"{type_name(type(obj))} {detail}".rstrip()
-    return Description("local", name, validity=Validity.LIFETIME, native=True)
+    location = None
+    if type(obj) is BuiltinFunctionType and type(obj.__self__) is ModuleType:
+        location = (obj.__module__, obj.__name__)
+    return Description("local", name, location, validity=Validity.LIFETIME, native=True)
 
 
 def by_name(module: str, qualname: str) -> Description:

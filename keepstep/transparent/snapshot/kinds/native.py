@@ -20,6 +20,7 @@ import warnings
 import weakref
 from collections.abc import Callable, Sequence
 from types import (
+    BuiltinFunctionType,
     ClassMethodDescriptorType,
     FunctionType,
     GetSetDescriptorType,
@@ -150,7 +151,7 @@ def _reduce(obj: Any) -> Any:
         return _pairwise, cpython.read_pairwise(obj)
     if cls is super:
         return cls, (obj.__thisclass__, obj.__self__)
-    if cls in (GetSetDescriptorType, ClassMethodDescriptorType):
+    if cls in (GetSetDescriptorType, ClassMethodDescriptorType, MethodDescriptorType, WrapperDescriptorType):
         return _class_variable, (obj.__objclass__, obj.__name__)
     if cls is property:
         return cls, (obj.fget, obj.fset, obj.fdel, obj.__doc__)
@@ -471,10 +472,21 @@ class Locals(ObjectKind):
         return ()
 
     def why_not_buildable(self, node: HeapNode) -> str | None:
+        if node.kind == "local" and _unpatched_function(node) is not None:
+            return None
         return f"this process has no {node.name} here, and cannot build one"
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
-        return existing
+        return _unpatched_function(node) if existing is None else existing
+
+
+def _unpatched_function(node: HeapNode) -> Any:
+    """Return the native function of a local node if its name leads to it in this process, or else None."""
+    if type(node.meta) is not tuple:
+        return None
+    found = find(*node.meta)
+    is_it = type(found) is BuiltinFunctionType and (found.__module__, found.__name__) == node.meta
+    return found if is_it else None
 
 
 class Problems(ObjectKind):

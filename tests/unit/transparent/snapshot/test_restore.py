@@ -148,6 +148,31 @@ def test_a_class_that_is_defined_later_is_an_obstacle(tmp_path):
     assert restore(script, tmp_path)[1]["obstacles"] == ["Late: class __main__.Late is not yet defined"]
 
 
+def test_native_function_that_only_the_rank_has_patched_is_restored(tmp_path):
+    script = """
+        import math
+        kept = math.floor
+        for step in range(3):
+            if step == 1:  # after a replacement's warm-up
+                later = math.ceil
+                math.floor = math.ceil = lambda value: "patched"
+            commit()
+        report([kept(1.5), later(1.5)])
+    """
+    assert_restorable(write_script(tmp_path, script), tmp_path)
+
+
+def test_methods_of_a_native_class_stay_descriptors(tmp_path):
+    script = """
+        import itertools
+        for step in range(3):
+            methods = [vars(itertools.islice)["__getattribute__"], vars(dict)["__sizeof__"]]
+            commit()
+        report([type(method).__name__ for method in methods])
+    """
+    assert_restorable(write_script(tmp_path, script), tmp_path)
+
+
 def test_replaced_objects_are_not_finalized(tmp_path):
     script = """
         closed = []
