@@ -16,6 +16,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from keepstep.core.accounting.classify import Cause
@@ -114,6 +115,8 @@ class GpuCampaign:
     def _play(self, fault: GpuFault) -> None:
         began_s = time.monotonic()
         known = len(self._incidents())
+        if fault.form == KILL_IN_TRANSFER:
+            fault = self._with_neighbor(fault)
         self._totals.update(["faults", f"{fault.cause}: faults"])
         self._inject(fault)
         self._until(lambda: self._incidents()[known:], f"an incident for {fault}")
@@ -129,6 +132,13 @@ class GpuCampaign:
         self._check_peer_faults()
         if fault.form == KILL_IN_TRANSFER:
             self._check_blame(new[0], fault.rank)
+
+    def _with_neighbor(self, fault: GpuFault) -> GpuFault:
+        """Move a fault that needs a peer on its node, if earlier recoveries have left its rank alone."""
+        nodes = {row["rank"]: row["node"] for row in self._job.status()["workers"] if row["rank"] is not None}
+        ranks_on = Counter(nodes.values())
+        shared = [rank for rank in (fault.rank, *nodes) if ranks_on[nodes[rank]] > 1]
+        return replace(fault, rank=shared[0]) if shared else replace(fault, form="segmentation_fault")
 
     def _inject(self, fault: GpuFault) -> None:
         rows = {row["rank"]: row for row in self._job.status()["workers"] if row["rank"] is not None}
