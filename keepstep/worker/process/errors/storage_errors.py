@@ -1,6 +1,7 @@
 """Recognize the exceptions of a storage outage. Must not import torch.
 
-Loader workers and native libraries keep only an error's text, so that is matched as well as its number.
+Loader workers and native libraries keep only an error's text, so that is matched as well as its number. Some writers
+keep neither, such as that of `torch.save`. For them, the error of a test write in the same directory counts.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from keepstep.errors import KeepstepError
 from keepstep.inputs.storage_errnos import DEVICE_ERRNOS, outage_pattern
 from keepstep.patching.builtin_functions import unredirected
 from keepstep.worker.process.errors.error_classifier import chain_of, unintended_cause
+from keepstep.worker.process.errors.write_probes import errors_of_write_probes
 
 MAX_SUMMARY_CHARS = 500
 _FAILED_TEXT = outage_pattern()
@@ -38,6 +40,9 @@ def storage_error(error: BaseException | None, *, in_step: bool = False) -> str 
         return None
     try:
         summary = next(filter(None, (_describe(cause, in_step=in_step) for cause in chain_of(error))), None)
+        if in_step and not summary:  # a warm-up writes to its sandbox
+            probed = (_describe(failure, in_step=True) for failure in errors_of_write_probes(error))
+            summary = next(filter(None, probed), None)
         # A script that lists an empty mount point fails in its own words.
         if not (summary or in_step or isinstance(raised, KeepstepError)) and (lost := find_lost_directory()):
             summary = f"{lost} is missing or empty, and the script raised {type(raised).__name__}"

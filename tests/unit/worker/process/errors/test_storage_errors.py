@@ -2,10 +2,11 @@
 
 import errno
 import os
+import threading
 
 import pytest
 
-from keepstep.worker.process.errors import storage_errors
+from keepstep.worker.process.errors import storage_errors, write_probes
 from keepstep.worker.process.errors.storage_errors import storage_error
 
 
@@ -72,3 +73,31 @@ def test_lost_directory_explains_any_error_of_a_warm_up(monkeypatch):
     monkeypatch.setattr(storage_errors, "find_lost_directory", lambda: "/data")
     assert "/data is missing" in storage_error(IndexError())
     assert storage_error(IndexError(), in_step=True) is None
+
+
+def failure_of(write, *arguments):
+    with pytest.raises(Exception) as caught:  # each writer has its own class
+        write(*arguments)
+    return caught.value
+
+
+def save_with_a_bug(path):
+    raise KeyError("weights")
+
+
+def test_bug_in_a_save_is_not_from_storage(tmp_path):
+    assert storage_error(failure_of(save_with_a_bug, tmp_path / "last.pt"), in_step=True) is None
+    assert storage_error(failure_of(save_with_a_bug, "/mistyped/last.pt"), in_step=True) is None
+    assert not os.listdir(tmp_path)
+
+
+def test_message_of_a_native_writer_is_no_evidence():
+    assert storage_error(RuntimeError("unexpected pos 64 vs 0"), in_step=True) is None
+
+
+def test_probe_without_an_answer_is_no_evidence(tmp_path, monkeypatch):
+    answers = threading.Event()
+    monkeypatch.setattr(write_probes, "TIMEOUT_S", 0.05)
+    monkeypatch.setattr(os, "fsync", lambda _: answers.wait(60))
+    assert storage_error(failure_of(save_with_a_bug, tmp_path / "last.pt"), in_step=True) is None
+    answers.set()
