@@ -365,6 +365,7 @@ soak: venv
 	$(if $(SEED),KEEPSTEP_SOAK_SEED=$(SEED)) KEEPSTEP_SOAK_KILLS=$(SOAK_KILLS) $(RUN)/python -m pytest tests -m soak --timeout 3600
 	CUDA_VISIBLE_DEVICES= $(RUN)/python -m tests.chaos.campaign --faults $(SOAK_FAULTS) $(if $(SEED),--seed $(SEED))
 	CUDA_VISIBLE_DEVICES= $(RUN)/python -m tests.chaos.campaign --profile hangs $(if $(SEED),--seed $(SEED))
+	CUDA_VISIBLE_DEVICES= $(RUN)/python -m tests.chaos.campaign --profile stops $(if $(SEED),--seed $(SEED))
 
 GPU_CAMPAIGN = -m tests.cuda.stub -m tests.chaos.campaign --rounds 12 $(if $(SEED),--seed $(SEED))
 
@@ -372,6 +373,7 @@ soak-gpu: venv-cuda venv-cuda-legacy
 	status=0; \
 	$(CUDA_VENV)/bin/python $(GPU_CAMPAIGN) --profile gpu --faults $(SOAK_FAULTS) || status=1; \
 	$(CUDA_VENV)/bin/python $(GPU_CAMPAIGN) --profile hangs-gpu || status=1; \
+	$(CUDA_VENV)/bin/python $(GPU_CAMPAIGN) --profile stops-gpu || status=1; \
 	$(LEGACY_CUDA_VENV)/bin/python $(GPU_CAMPAIGN) --profile megatron --job 0 || status=1; \
 	exit $$status
 

@@ -1,6 +1,11 @@
-"""The signal that an agent uses to request a worker's stack dump."""
+"""The signals that Keepstep reserves in a worker.
+
+They are real-time signals, because scripts and schedulers use SIGUSR1 and SIGUSR2 to announce preemption.
+"""
 
 import signal
 
-# A real-time signal, because scripts and schedulers use SIGUSR1 and SIGUSR2 to announce preemption.
-STACKS_SIGNAL = signal.SIGRTMIN + 9
+STACKS_SIGNAL = signal.SIGRTMIN + 9  # an agent requests a stack dump
+INTERRUPT_SIGNAL = (
+    signal.SIGRTMIN + 10
+)  # a model-aware worker needs its training thread for an emergency save

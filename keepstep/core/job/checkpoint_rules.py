@@ -37,7 +37,7 @@ def handle_checkpoint_event(state: JobState, event: events.CheckpointEvent, now_
         case events.CheckpointCommitted():
             saving.save_committed(state, event, now_s)
         case events.CheckpointOffered():
-            last_save.step_offered(state, event)
+            last_save.step_offered(state, event, now_s)
         case events.MemoryOffered() | events.MemorySaved():
             memory_save.memory_reported(state, event, now_s)
         case events.CheckpointsFound():

@@ -75,10 +75,17 @@ class SaveRequest:
 
 @dataclass(slots=True, kw_only=True)
 class EmergencySaveOffers:
-    """Survivors that were asked what they could save. `offers` has their steps and lineages."""
+    """Survivors that were asked what they could save.
 
-    asked: set[int]
+    Attributes:
+        asked: Those that have yet to answer.
+        offers: The steps and lineages of the others.
+        offers_due_s: When a stop next considers saving without those that are `asked`.
+    """
+
     until_s: float | None  # None once the writers are chosen
+    asked: set[int] = field(default_factory=set)
+    offers_due_s: float = math.inf
     offers: dict[int, tuple[int, str]] = field(default_factory=dict)
     was_declined: bool = False  # a survivor cannot vouch for its state, which its mirror may hold too
 
@@ -114,6 +121,8 @@ class LastSave:
         ending: The script's failure, whose handling continues afterwards.
         needs_replicas: A rank may have failed within its update, so its mirror is not trusted.
         may_not_resume: A replacement could not restore a snapshot of this job, so its steps count as lost.
+        step_due_s: When a stop next considers an emergency save in place of the running step's save.
+        logged_wait: The last line about what keeps a stop from saving.
         outcome: None until the save has ended.
         is_repeat: An earlier controller began the emergency save, and may have left files under its name.
     """
@@ -130,6 +139,8 @@ class LastSave:
     rolls_back: bool = False
     needs_replicas: bool = False
     may_not_resume: bool = False
+    step_due_s: float | None = None
+    logged_wait: str = ""
     emergency_save: EmergencySaveOffers | None = None
     memory_save: MemorySave | None = None
     outcome: LastSaveOutcome | None = None
@@ -146,6 +157,8 @@ class LastSave:
         names = (
             "exit_code",
             "reason",
+            "signal",
+            "stop_reason",
             "by",
             "cause",
             "resolution",

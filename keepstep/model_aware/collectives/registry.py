@@ -56,13 +56,15 @@ class GroupRegistry(GroupStatus, Generic[Group]):
         self.on_misplaced: Callable[[str, str], None] = lambda collective, reason: reject(reason)
         self.close_loop: Callable[[], None] = lambda: None
         self.on_setup_failure: Callable[[], None] = lambda: None
+        self.interrupts_asides = False  # otherwise one runs until its next collective
         self.any_pending = self._any_pending
         self.can_retry = lambda: self.in_step or self.in_aside
 
     @property
     def in_aborted_step(self) -> bool:
-        """Whether the training thread is in an aborted block, before its commit barrier."""
-        return self.aborted and not self.warming_up and self.place is ScriptPlace.STEP
+        """Whether the training thread is in an aborted block before its commit barrier, or in an aside that must end."""
+        is_inside = self.place is ScriptPlace.STEP or (self.interrupts_asides and self.in_aside)
+        return self.aborted and not self.warming_up and is_inside
 
     @property
     def in_step(self) -> bool:

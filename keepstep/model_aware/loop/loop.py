@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from keepstep.core.worker.events import BlockEnded, ServeState, UpdateTorn
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.model_aware.checkpointing.checkpointer import Checkpointer
+from keepstep.model_aware.checkpointing.interruption import ScriptInterrupter
 from keepstep.model_aware.collectives.interrupt import run_always_call_hooks
 from keepstep.model_aware.loaders.base import DataCursor
 from keepstep.model_aware.loaders.batches import TrackedBatch, clone
@@ -101,6 +102,7 @@ class Loop:
             step_start=self._rewind_for_good,
             cursor=cursor,
         )
+        ScriptInterrupter(session, self._weight_checker.are_unchanged).install()
         self._guard = UpdateGuard(session, self.mirror)
         self.recovery = Recovery(
             session,

@@ -42,9 +42,13 @@ class WeightMutationChecker:
 
     def __init__(self, session: ModelAwareSession) -> None:
         self._session = session
-        self._sampled = [
-            one for kind in session.protected.weights() for one in kind[:: -(-len(kind) // SAMPLED_TENSORS)]
-        ]
+        kinds = session.protected.weights()
+        self._sampled = [one for kind in kinds for one in kind[:: -(-len(kind) // SAMPLED_TENSORS)]]
+        self._checked_count = len(self._sampled)
+        if (
+            session.checkpoints.enabled
+        ):  # only for `are_unchanged`: a half-undone swap shows in the last tensor
+            self._sampled += [kind[-1] for kind in kinds]
         self._saved: list[Sample] = []
         self._step = -1  # the step at whose start the samples were taken
 
@@ -71,6 +75,10 @@ class WeightMutationChecker:
         if (name := self._changed()) is not None:
             self._session.terminate(CHANGED_BEFORE_RETRY.format(name=name), status=EXIT_PEER_LOST)
 
+    def are_unchanged(self) -> bool:
+        """Return whether the weights seem to be those of the step's start, and no swap is under way."""
+        return self._changed(len(self._sampled)) is None
+
     def forget(self) -> None:
         """Discard the samples after a state transfer."""
         self._step = -1
@@ -81,10 +89,12 @@ class WeightMutationChecker:
     def _samples(self) -> list[Sample]:
         return [_sample(tensor) for _, tensor in self._sampled]
 
-    def _changed(self) -> str | None:
+    def _changed(self, count: int | None = None) -> str | None:
         if self._step != self._session.machine.step_count:
             return None
-        for (name, _), before, now in zip(self._sampled, self._saved, self._samples(), strict=True):
+        compared = self._sampled[: self._checked_count if count is None else count]
+        for (name, tensor), before in zip(compared, self._saved, strict=False):
+            now = _sample(tensor)
             if len(before) == len(now) and _to_bytes(before) != _to_bytes(now):
                 return name
         return None

@@ -41,6 +41,7 @@ MAX_REASON_CHARS = 2000
 MAX_CHANGE_CHARS = 500
 SLACK_S = 30.0  # added to the controller's deadline, which normally ends a wait first
 POLL_S = 0.5
+EMERGENCY_SWITCH_INTERVAL_S = 1e-4
 
 
 class EmergencySaver(Protocol):
@@ -62,6 +63,7 @@ class CheckpointedSession(Protocol):
     announced: Generation | None
     plan: Generation | None
     joined: bool
+    is_past_barriers: bool
 
     def subscribe(self, kind: type, handler: Callable[[Any], None]) -> None: ...
 
@@ -91,6 +93,11 @@ class CheckpointControl:
     Args:
         send: Sends a report to the agent, from any thread.
         fail: Makes the current step fail, so that the worker waits for its next action.
+
+    Attributes:
+        abandoned_generation: The newest generation that was known when an emergency save began, or -1. The worker
+            does no more for a recovery in it, because the thread that writes would wait there for the other ranks.
+        on_emergency_save: Called on the listener thread, once an emergency save has aborted the step.
     """
 
     def __init__(
@@ -106,6 +113,8 @@ class CheckpointControl:
         self._fail = fail
         self._worker = session.machine.worker
         self.emergency_saver: EmergencySaver | None = None
+        self.abandoned_generation = -1
+        self.on_emergency_save: Callable[[], None] = lambda: None
         self.on_warm_up_error: Callable[[BaseException], None] = lambda error: None
         self._request: SaveCheckpoint | None = None
         self._serial = -1  # of the newest request, which the controller repeats
@@ -311,13 +320,22 @@ class CheckpointControl:
         if self.emergency_saver is None:
             self._send(CheckpointOffered(worker=self._worker, step=None))
             return
-        if not request.name:
+        session = self._session
+        # Nothing would repeat the script's code after its loop, so that keeps its collectives.
+        aborts = not request.name and not session.is_past_barriers
+        if aborts:
+            machine = session.machine
+            with session.lock:
+                known = (machine.generation, machine.next_generation, machine.planned)
+                self.abandoned_generation = max((other.number for other in known if other), default=-1)
             reason = "the job is saving its last checkpoint"
             self._fail(reason)
-            self._session.abort(reason)
-        with self._session.lock:
+            session.abort(reason)
+        with session.lock:
             self._emergency_saves.append(request)
-            self._session.lock.notify_all()
+            session.lock.notify_all()
+        if aborts:
+            self.on_emergency_save()
 
     @property
     def emergency_save_due(self) -> bool:
@@ -328,6 +346,8 @@ class CheckpointControl:
         """Answer the pending requests for an emergency save. Call it at a safe point, without the session's lock."""
         while (request := self._next_emergency_save()) is not None:
             assert self.emergency_saver is not None
+            # The script may be spinning on another thread, and would keep the GIL for 5 ms after each write.
+            sys.setswitchinterval(min(sys.getswitchinterval(), EMERGENCY_SWITCH_INTERVAL_S))
             if not request.name:
                 self._position = self.emergency_saver.position(request.ranks)
                 step, lineage = self._position or (None, "")

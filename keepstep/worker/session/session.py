@@ -118,7 +118,7 @@ class Session:
         self.plan: Generation | None = None  # a planned generation that includes this spare
         self.released = False
         self._abort_requested = False
-        self._past_barriers = False
+        self.is_past_barriers = False
         self.warming_up = False
         self.retries_exceptions = True  # False in code that a replacement would not or could not repeat
         self.device_type = "cpu"
@@ -360,7 +360,7 @@ class Session:
             with self.lock:
                 if self.released:
                     raise Released
-                if self.todo:
+                if self.todo and not self._is_abandoned:
                     return self.todo.popleft()
                 if not self.checkpoints.emergency_save_due:
                     self.lock.wait(1.0)
@@ -370,8 +370,13 @@ class Session:
                     self.dispatch(CollectiveFailed(reason="still waiting for a generation"))
 
     def is_current(self, generation: Generation) -> bool:
-        """Return whether `generation` is still the latest. Hold the lock to act on the result."""
-        return self.generation_number == generation.number and self.machine.next_generation is None
+        """Return whether `generation` is still the latest, and in use. Hold the lock to act on the result."""
+        is_latest = self.generation_number == generation.number and self.machine.next_generation is None
+        return is_latest and not self._is_abandoned
+
+    @property
+    def _is_abandoned(self) -> bool:
+        return 0 <= self.generation_number <= self.checkpoints.abandoned_generation
 
     # ---- incoming messages ----------------------------------------------------------------------
 
@@ -474,12 +479,12 @@ class Session:
     def set_past_barriers(self, past: bool) -> None:
         """Note whether the script is running its own code after the loop, with no commit barrier pending."""
         with self.lock:
-            self._past_barriers = past
+            self.is_past_barriers = past
             self._abort_if_released()
 
     def _abort_if_released(self) -> None:
         """Stop waiting for ranks that have exited. After the loop, the remaining ranks may still communicate."""
-        if self._abort_requested and not self._past_barriers:
+        if self._abort_requested and not self.is_past_barriers:
             self.abort("every rank has finished")
 
     def terminate(self, reason: str, *, status: int = EXIT_FENCED) -> NoReturn:

@@ -5,6 +5,7 @@
 `--profile world` changes files and machines between the faults (tests/chaos/campaign/world).
 `--profile healthy` disturbs jobs without any fault (tests/chaos/campaign/healthy), and `healthy-gpu` does so on the stub.
 `--profile hangs` lets ranks hang (tests/chaos/campaign/hangs), and `hangs-gpu` does so on the stub. Neither needs root.
+`--profile stops` stops jobs during hangs and validations (tests/chaos/campaign/stops), and `stops-gpu` does so on the stub.
 
 The seed fixes the faults and their order, but not their exact timing. A job that fails prints the command that
 repeats it, and the campaign continues with the next.
@@ -32,6 +33,8 @@ from tests.chaos.campaign.healthy import plan as healthy_plan
 from tests.chaos.campaign.healthy.run import HealthyCampaign
 from tests.chaos.campaign.plan import draw
 from tests.chaos.campaign.run import Campaign
+from tests.chaos.campaign.stops import plan as stop_plan
+from tests.chaos.campaign.stops.run import StopCampaign
 from tests.chaos.campaign.world import plan as world_plan
 from tests.chaos.campaign.world.run import WorldCampaign
 from tests.cuda.campaign import plan as gpu_plan
@@ -49,6 +52,8 @@ PROFILES = {
     "world": (world_plan.draw, WorldCampaign),
     "healthy": (healthy_plan.draw, HealthyCampaign),
     "healthy-gpu": (healthy_plan.draw_gpu, HealthyCampaign),
+    "stops": (stop_plan.draw, StopCampaign),
+    "stops-gpu": (stop_plan.draw_gpu, StopCampaign),
 }
 # The other profiles run jobs until they have injected --faults.
 DEFAULT_JOBS = {
@@ -56,6 +61,8 @@ DEFAULT_JOBS = {
     "hangs-gpu": range(len(hang_plan.PARALLELISMS)),
     "healthy": range(len(healthy_plan.CPU_JOBS)),
     "healthy-gpu": range(len(healthy_plan.GPU_JOBS)),
+    "stops": range(len(stop_plan.LAYOUTS)),
+    "stops-gpu": range(len(stop_plan.LAYOUTS)),
 }
 log = functools.partial(print, flush=True)
 

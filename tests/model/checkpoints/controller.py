@@ -6,13 +6,15 @@ import pickle
 from dataclasses import replace
 
 from keepstep.core.actions import Action
-from keepstep.core.events import AgentJoined, Event, Ticked
+from keepstep.core.events import AgentJoined, Event, FingerprintTaken, Ticked
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.state.job_state import JobState
 from tests.model.checkpoints.world import SaveWorld
 from tests.unit.core.checkpointing_job import SPEC, CheckpointingJob, ElasticJob
 
 SAVE_DUE = "the interval has passed"
+STEP_DUE = "the wait for the step has expired"
+OFFERS_DUE = "the wait for offers has expired"
 
 
 class Controllers:
@@ -31,19 +33,26 @@ class Controllers:
         else:
             job = CheckpointingJob(SPEC, world_size=size, spares=world.spares, **config)
         job.find().start_ranks().train(1)
+        for rank, shard in enumerate(world.shards if world.is_impatient else ""):
+            job.send(FingerprintTaken(worker=rank, rank=rank, step=1, shard=shard, digest="d"))
         self._now_s = job.now_s
         self._states: dict[str, JobMachine] = {}
         self._steps: dict[tuple[int, object], tuple[JobMachine, list[Action]]] = {}
         self.first = job.machine
 
     def step(self, machine: JobMachine, event: Event | str) -> tuple[JobMachine, list[Action]]:
-        """Return the state and the actions after an event or `SAVE_DUE`. `machine` is not modified."""
+        """Return the state and the actions after an event or an expired wait. `machine` is not modified."""
         key = (id(machine), event.node if isinstance(event, AgentJoined) else event)
         if key not in self._steps:
             after = pickle.loads(pickle.dumps(machine))  # noqa: S301 - faster than deepcopy
+            checkpoints = after.state.checkpoints
             if event == SAVE_DUE:
-                after.state.checkpoints.next_s, event = self._now_s, Ticked()
-            actions = after.step(event, self._now_s)
+                checkpoints.next_s = self._now_s
+            elif event == STEP_DUE:
+                checkpoints.last.step_due_s = self._now_s
+            elif event == OFFERS_DUE:
+                checkpoints.last.emergency_save.offers_due_s = self._now_s
+            actions = after.step(Ticked() if isinstance(event, str) else event, self._now_s)
             self._steps[key] = (self._states.setdefault(_relevant(after.state), after), actions)
         return self._steps[key]
 

@@ -3,7 +3,7 @@
 Each worker has a production `CheckpointControl`, whose requests share the commit barrier with planned switches. The
 production `JobMachine` replaces the modelled controller. The added invariants: a checkpoint has every rank's part
 of one state, checkpoints are committed in order, nothing waits for a timeout, and neither a stop nor a resize
-loses a step unless a survivor dies during the emergency save. A job that does not grow after all trains on.
+loses a step unless a survivor dies during the emergency save, or only a silent rank has it. A job that does not grow after all trains on.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from typing import Any
 from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.core.types import Generation
-from keepstep.core.worker.events import BarrierPassed, CollectiveFailed, SafePointReached
+from keepstep.core.worker.events import BarrierPassed, CollectiveFailed, PlanAnnounced, SafePointReached
 from keepstep.core.worker.phase import WorkerPhase as P
 from keepstep.worker.session.checkpoint_control import CheckpointControl
-from tests.model.checkpoints.controller import SAVE_DUE, Controllers
+from tests.model.checkpoints.controller import OFFERS_DUE, SAVE_DUE, STEP_DUE, Controllers
 from tests.model.checkpoints.session import BlockedError, Session
 from tests.model.checkpoints.world import Part, Saver, SaveState, SaveWorld, copy_of
 from tests.model.model import Model
@@ -67,7 +67,13 @@ class SaveModel(Model):
 
     def worker_moves(self, state: SaveState, x: int, process: Process) -> Iterator[Move]:
         saver, generation = state.savers[x], process.machine.generation
+        if x in state.hung:
+            return
         yield from super().worker_moves(state, x, process)
+        # A hang before the stop is a delay until then. One in the middle of a save is left to its timeout.
+        is_in_step = process.machine.phase is P.RUN and process.stage != "held" and not saver.writes
+        if len(state.hung) < self.world.hang and is_in_step and state.job.state.checkpoints.last:
+            yield self.move(state, f"HANG w{x}", partial(self.hang, x=x), True)
         if (
             process.stage == "held"
             and saver.control._released == saver.control._begun
@@ -78,11 +84,16 @@ class SaveModel(Model):
             yield self.move(state, f"w{x} has written {saver.writes[0].name}", partial(self.write, x=x))
         if saver.commands:
             command, newer = saver.commands[0], state.ledger[generation.number + 1 if generation else 0 :]
-            # An emergency save is the last message, so it follows every announcement.
-            if not isinstance(command, act.RescueCheckpoint) or not any(
-                entry.announced and x in entry.generation.members for entry in newer
-            ):
-                yield self.move(state, f"w{x} receives {command}", partial(self.receive, x=x))
+            if isinstance(command, act.RescueCheckpoint):
+                # An emergency save is the last message, so it follows every announcement.
+                if any(entry.announced and x in entry.generation.members for entry in newer):
+                    return
+                if command.name and process.machine.phase is P.VOTE:
+                    return  # the thread that would write is waiting for the other votes
+            yield self.move(state, f"w{x} receives {command}", partial(self.receive, x=x))
+
+    def hang(self, state: SaveState, x: int) -> None:
+        state.hung |= {x}
 
     def controller_moves(self, state: SaveState) -> Iterator[Move]:
         go = partial(self.move, state)
@@ -90,6 +101,11 @@ class SaveModel(Model):
             if saver.reports:
                 yield go(f"the controller receives {saver.reports[0]}", partial(self.deliver, x=x))
         job = state.job.state
+        if self.world.is_impatient and (last := job.checkpoints.last) is not None:
+            event = STEP_DUE if last.emergency_save is None else OFFERS_DUE
+            # An expiry without an effect must not count as a way forward.
+            if any(isinstance(a, act.RescueCheckpoint) for a in self.controllers.step(state.job, event)[1]):
+                yield go(event, partial(self.expire, event=event))
         if job.checkpoints.last is not None and not job.checkpoints.last.shrinks:
             return
         if state.budget["join"]:
@@ -124,6 +140,11 @@ class SaveModel(Model):
         state.budget[kind] -= 1
         for event in events:
             self.control_job(state, event)
+
+    def expire(self, state: SaveState, event: str) -> None:
+        if event == OFFERS_DUE:
+            state.dropped |= state.job.state.checkpoints.last.emergency_save.asked
+        self.control_job(state, event)
 
     def deliver(self, state: SaveState, x: int) -> None:
         event, *rest = state.savers[x].reports
@@ -191,6 +212,8 @@ class SaveModel(Model):
     def receive(self, state: SaveState, x: int) -> None:
         command, *rest = state.savers[x].commands
         state.change(x, commands=tuple(rest))
+        if isinstance(command, act.RescueCheckpoint) and not state.ledger[-1].announced:
+            self.take(state, x, PlanAnnounced(generation=state.ledger[-1].generation))  # it was sent earlier
         with self.control(state, x) as control:
             if isinstance(command, act.SaveCheckpoint):
                 control._on_request(command)
@@ -239,6 +262,8 @@ class SaveModel(Model):
             control.written(part.name, part.rank)
 
     def connect(self, state: SaveState, x: int, generation: Generation) -> None:
+        if generation.number <= state.savers[x].control.abandoned_generation:
+            return  # `Session.next_action` withholds the action
         if state.processes[x].stage == "held":
             with self.control(state, x) as control:
                 control.hold()  # it returns, now that the worker has left its generation
@@ -271,7 +296,8 @@ class SaveModel(Model):
         job = state.job.state
         if job.lifecycle.over or (job.lifecycle.restarting and not job.resize.first_worker):
             return "the job ends or rolls back"
-        steps = max(len(p.content) for p in state.processes if p.alive and p.content is not None)
+        counted = (p for x, p in enumerate(state.processes) if p.alive and x not in state.dropped)
+        steps = max((len(p.content) for p in counted if p.content is not None), default=0)
         if job.lifecycle.restarting and state.committed < steps and not state.rescuer_lost:
             return f"the resize loses step {steps}"
         saved = job.lifecycle.stopping and "is saved" in job.lifecycle.stopping.reason

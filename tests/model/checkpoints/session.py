@@ -15,6 +15,8 @@ class BlockedError(Exception):
 class Session(AbstractContextManager):
     """Records the effects of one call. It is also its own lock and shared-memory segment."""
 
+    is_past_barriers = False
+
     def __init__(self, machine: WorkerMachine) -> None:
         self.machine = machine
         self.lock = self.segment = self

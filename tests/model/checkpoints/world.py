@@ -17,6 +17,7 @@ class SaveWorld(World):
 
     The ranks train `fault_steps` steps in every order. They continue up to `steps` only if the job needs that.
     An elastic job has one rank on each node, which a crash takes with it. Another node may `join`, and then `leave`.
+    If the world `is_impatient`, a stop's waits for the step and for offers may expire at any moment. A rank may then `hang`.
     """
 
     steps: int = 6
@@ -26,6 +27,8 @@ class SaveWorld(World):
     is_elastic: bool = False
     join: int = 0
     leave: int = 0
+    is_impatient: bool = False
+    hang: int = 0
 
 
 class Part(NamedTuple):
@@ -59,6 +62,7 @@ class Saver(NamedTuple):
             c._holds and c._begun,
             c._released,
             c._position,
+            c.abandoned_generation,
         )
 
 
@@ -75,6 +79,8 @@ class SaveState(State):
     disk: frozenset[Part] = frozenset()
     committed = 0  # the step of the newest checkpoint
     rescuer_lost = False
+    hung: frozenset[int] = frozenset()
+    dropped: frozenset[int] = frozenset()  # the save went on without their offers
 
     def key(self) -> int:
         savers = zip(self.processes, self.savers, strict=True)
@@ -88,6 +94,8 @@ class SaveState(State):
                 self.disk,
                 self.committed,
                 self.rescuer_lost,
+                self.hung,
+                self.dropped,
             )
         )
 

@@ -14,6 +14,7 @@ SAVE = SaveWorld(shards="aa", spares=2, save=1)
 STOP = SaveWorld(shards="aa", spares=2, stop=1)
 SAVE_AND_STOP = replace(SAVE, stop=1)
 MIGRATED = replace(STOP, plan=1)
+IMPATIENT = replace(STOP, is_impatient=True)
 SHRINK = SaveWorld(shards="aa", spares=0, is_elastic=True, crash=1)
 GROW = SaveWorld(shards="aa", spares=0, is_elastic=True, join=1)
 
@@ -24,6 +25,7 @@ QUICK = {
     "last save: a crash": replace(STOP, crash=1),
     "last save: a spurious failure": replace(STOP, flaky=1),
     "last save: migration": MIGRATED,
+    "overdue step: a hang": replace(IMPATIENT, hang=1),
     "shrink: a stop": replace(SHRINK, stop=1),
     "grow: the node leaves": replace(GROW, leave=1),
     "grow: a stop": replace(GROW, stop=1),
@@ -43,6 +45,11 @@ FULL = {
     "last save: migration, a crash": replace(MIGRATED, crash=1),
     "last save: migration, a spurious failure": replace(MIGRATED, flaky=1),
     "last save: three replicas, a crash": replace(STOP, shards="aaa", crash=1),
+    "overdue step: a crash": replace(IMPATIENT, crash=1),
+    "overdue step: a save": replace(IMPATIENT, save=1),
+    "overdue step: a spurious failure": replace(IMPATIENT, flaky=1),
+    "overdue step: migration": replace(IMPATIENT, plan=1),
+    "overdue step: three replicas, a hang": replace(IMPATIENT, shards="aaa", hang=1),
 }
 
 
@@ -80,12 +87,23 @@ class WithoutRelease(CheckpointControl):
         pass
 
 
+class WithoutAbandoning(CheckpointControl):
+    """Goes on with a recovery after it has made its offer."""
+
+    def _on_emergency_save(self, request: object) -> None:
+        super()._on_emergency_save(request)
+        self.abandoned_generation = -1
+
+
 STUCK = "no move is left"
 MUTANTS = {
     "save together": Mutant(SAVE_AND_STOP, STUCK, {"control": WithoutAgreement}),
     "hold": Mutant(replace(STOP, fault_steps=2), "the stop loses step 2", {"control": WithoutHold}),
     "hold to grow": Mutant(replace(GROW, fault_steps=2), "the resize loses step 2", {"control": WithoutHold}),
     "continue training": Mutant(replace(GROW, leave=1), STUCK, {"control": WithoutRelease}),
+    "abandon the recovery": Mutant(
+        replace(IMPATIENT, plan=1), "is committed with", {"control": WithoutAbandoning}
+    ),
     "signal again": Mutant(MIGRATED, STUCK, {"control": WithoutSecondSignal}),
 }
 SUITE = Suite(SaveModel, QUICK, FULL, MUTANTS)

@@ -1,23 +1,26 @@
 """Save the last committed step before the job stops on a signal, shrinks, rolls back or gives up.
 
-With all ranks alive this is an ordinary save, after which they stop training. With a rank missing or a
-failed step it is an emergency save: the survivors that are furthest write their own parts and those of all other ranks.
-Without a survivor, `memory_save` takes over.
+With all ranks alive this is an ordinary save, after which they stop training. With a rank missing, or a step that has
+failed or outlasts a stop's `notice`, it is an emergency save: the survivors that are furthest write their own parts and
+those of all other ranks. Without a survivor, `memory_save` takes over.
 """
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection
 from dataclasses import replace
 
 from keepstep.core.actions import RescueCheckpoint, StayForCheckpoint
 from keepstep.core.causes import EndCause
 from keepstep.core.events import CheckpointOffered, StopRequested
+from keepstep.core.job.checkpointing import notice
 from keepstep.core.job.checkpointing.directory import settings
 from keepstep.core.job.checkpointing.memory_save import (
     advance_memory_save,
     begin_memory_save,
     can_save_from_memory,
+    end_warm_ups,
 )
 from keepstep.core.job.checkpointing.saving import (
     open_save,
@@ -35,6 +38,7 @@ from keepstep.core.state.checkpoints import EmergencySaveOffers, LastSave
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import PendingExit
 from keepstep.core.state.nodes import AgentConnectionState
+from keepstep.core.text import name_ranks
 
 
 def stop_requested(state: JobState, event: StopRequested, now_s: float) -> None:
@@ -52,6 +56,7 @@ def stop_requested(state: JobState, event: StopRequested, now_s: float) -> None:
             exit_code=0, reason=reason, signal=signal, stop_reason=event.reason, cause=event.cause
         )
         _begin(state, last, now_s)
+        last.step_due_s = now_s + notice.step_wait_s(state)
         # A save after which the job might have restarted becomes the last one.
         if earlier_save is not None:
             last.emergency_save = earlier_save.emergency_save
@@ -102,13 +107,17 @@ def save_first(state: JobState, last: LastSave, now_s: float) -> bool:
         return True  # that save decides what follows
     if not _can_save(state):
         return False
-    # The survivors never train again, so a later controller must not try to recover.
-    state.persist("note", {"about": "giving_up", "save": last.body()})
+    _persist(state, last)
     _begin(state, last, now_s)
     _save(state, last, now_s)
     if last.may_not_resume:
         state.close_incident(now_s, last.resolution)
     return True
+
+
+def _persist(state: JobState, last: LastSave) -> None:
+    """Keep a later controller from trying to recover, because the survivors never train again."""
+    state.persist("note", {"about": "giving_up", "save": last.body()})
 
 
 def _can_save(state: JobState, *, may_be_training: bool = False) -> bool:
@@ -172,22 +181,70 @@ def _save(state: JobState, last: LastSave, now_s: float) -> None:
         for save in checkpoints.saves.values():
             # A rank that reports a failure may have missed the barrier, and then never writes its part.
             if save.trigger == "stop" and save.generation == running and (report is None or save.committer):
+                # A recovery may still overtake it, and then the step is awaited anew.
+                last.step_due_s = now_s + notice.step_wait_s(state)
                 return  # it fails if one of its writers is lost
         has_nan = state.newest is not None and state.nan_reports.generation == state.newest.number
         awaits_retry = has_nan or state.exception_retries.pending
         has_failed = state.gone() or report or last.ending or last.rolls_back or awaits_retry
-        if not has_failed and not last.is_repeat and not _is_only_in_memory(state):
+        if not (has_failed or last.is_repeat or _is_only_in_memory(state) or _drop_step(state, last, now_s)):
             request_save(state, now_s, stop=True)
             return
-        last.emergency_save = _ask_survivors(state, now_s + (last.until_s - now_s) / 2)
+        if last.signal and not last.is_repeat:
+            _persist(state, last)
+        last.step_due_s = None
+        last.emergency_save = EmergencySaveOffers(until_s=now_s + (last.until_s - now_s) / 2)
+        _ask(state, last.emergency_save, _survivors(state), now_s)
     emergency_save = last.emergency_save
-    if emergency_save.until_s is not None:
-        workers = state.members.workers
-        if now_s >= emergency_save.until_s or not any(
-            workers[number].active for number in emergency_save.asked
-        ):
-            emergency_save.until_s = None
-            _assign_writers(state, last, emergency_save, now_s)
+    if emergency_save.until_s is None:
+        return
+    if last.signal and now_s >= emergency_save.offers_due_s:
+        _drop_silent_ranks(state, last, emergency_save, now_s)
+    workers = state.members.workers
+    if now_s >= emergency_save.until_s or not any(workers[number].active for number in emergency_save.asked):
+        emergency_save.until_s = None
+        _assign_writers(state, last, emergency_save, now_s)
+
+
+def _drop_step(state: JobState, last: LastSave, now_s: float) -> bool:
+    """Stop waiting for the running step if it is overdue and not needed. Returns whether that has happened."""
+    if last.step_due_s is None or now_s < last.step_due_s:
+        return False
+    if why := notice.why_step_is_needed(state):
+        last.step_due_s = now_s + notice.RECHECK_S
+        _log_wait(state, last, f"the save waits for the running step, because {why}")
+        return False
+    state.log("the running step has not ended in time, so the last committed one is saved", "warning")
+    end_warm_ups(state)
+    return True
+
+
+def _drop_silent_ranks(
+    state: JobState, last: LastSave, emergency_save: EmergencySaveOffers, now_s: float
+) -> None:
+    """Treat the ranks that have not answered as missing, unless the save needs them."""
+    emergency_save.offers_due_s = now_s + notice.RECHECK_S
+    workers = state.members.workers
+    silent = sorted(state.member_ranks[n] for n in emergency_save.asked if workers[n].active)
+    if not silent:
+        return
+    offering = [number for number in emergency_save.offers if workers[number].active]
+    is_for_agents = not offering and _may_use_memory(state, last, emergency_save)
+    text = f"no answer from {name_ranks(silent)}"
+    if not is_for_agents and (why := notice.why_silent_ranks_are_needed(state, offering, len(silent))):
+        _log_wait(state, last, f"{text}: the save waits, because {why}")
+        if not offering:  # no writer needs the other half of the timeout yet
+            emergency_save.until_s = last.until_s
+        return
+    state.log(f"{text}: saving from the other copies", "warning")
+    # An offer depends on which ranks are missing, because their mirrors may hold only an earlier step.
+    _ask(state, emergency_save, offering, now_s)
+
+
+def _log_wait(state: JobState, last: LastSave, text: str) -> None:
+    if text != last.logged_wait:
+        last.logged_wait = text
+        state.log(text, "warning")
 
 
 def _is_only_in_memory(state: JobState) -> bool:
@@ -199,29 +256,43 @@ def _is_only_in_memory(state: JobState) -> bool:
     return are_new and can_save_from_memory(state)
 
 
-def _ask_survivors(state: JobState, until_s: float) -> EmergencySaveOffers:
-    state.checkpoints.request = None
+def _survivors(state: JobState) -> list[int]:
+    """Return the members whose state may be fit for an emergency save."""
+    if why_check_fails(state, SCRIPT):
+        return []  # a failed step cannot be undone
     workers = state.members.workers
     asked = [n for n in state.member_ranks if workers[n].active and not is_warming_up(state, n)]
     # A rank that has raised has run its `finally` blocks. Only transparent mode keeps its committed state then.
     raised = state.exception_retries.pending.keys() & asked
     if not state.transparent or (len(raised) < len(asked) and can_restore(state, raised)):
-        asked = [number for number in asked if number not in raised]
-    if why_check_fails(state, SCRIPT):
-        asked = []  # a failed step cannot be undone
+        return [number for number in asked if number not in raised]
+    return asked
+
+
+def _ask(state: JobState, emergency_save: EmergencySaveOffers, asked: Collection[int], now_s: float) -> None:
+    """Abort the step of these workers, and have them say what they could save without the others."""
+    state.checkpoints.request = None
     missing = tuple(sorted(set(range(state.config.world_size)) - {state.member_ranks[n] for n in asked}))
     state.actions.extend(RescueCheckpoint(worker=number, ranks=missing) for number in asked)
-    return EmergencySaveOffers(asked=set(asked), until_s=until_s)
+    emergency_save.asked = set(asked)
+    emergency_save.offers = {}
+    emergency_save.offers_due_s = now_s + notice.OFFER_WAIT_S
 
 
-def step_offered(state: JobState, event: CheckpointOffered) -> None:
+def step_offered(state: JobState, event: CheckpointOffered, now_s: float) -> None:
     last = state.checkpoints.last
     if last is not None and last.emergency_save is not None and event.worker in last.emergency_save.asked:
         last.emergency_save.asked.remove(event.worker)
+        last.emergency_save.offers_due_s = now_s + notice.OFFER_WAIT_S
         if event.step is not None:
             last.emergency_save.offers[event.worker] = (event.step, event.lineage)
         else:
             last.emergency_save.was_declined = True
+
+
+def _may_use_memory(state: JobState, last: LastSave, emergency_save: EmergencySaveOffers) -> bool:
+    trusts_mirrors = not (last.needs_replicas or emergency_save.was_declined)
+    return trusts_mirrors and can_save_from_memory(state)
 
 
 def _assign_writers(
@@ -232,8 +303,7 @@ def _assign_writers(
     offers = {n: offer for n, offer in emergency_save.offers.items() if state.members.workers[n].active}
     votes = Counter(offers.values())
     best = max(votes, key=lambda offer: (offer[0], votes[offer]), default=None)
-    trusts_mirrors = not (last.needs_replicas or emergency_save.was_declined)
-    if best is None and trusts_mirrors and can_save_from_memory(state):
+    if best is None and _may_use_memory(state, last, emergency_save):
         begin_memory_save(state, last, now_s)
         return
     if best is None:
@@ -269,8 +339,13 @@ def last_save_deadlines(state: JobState) -> list[float | None]:
     last = state.checkpoints.last
     if last is None:
         return []
-    return [
-        0.0 if last.outcome else last.until_s,
-        last.memory_save.repeat_s if last.memory_save and not state.lifecycle.finishing else None,
-        last.emergency_save.until_s if last.emergency_save and not state.lifecycle.finishing else None,
-    ]
+    deadlines: list[float | None] = [0.0 if last.outcome else last.until_s]
+    if state.lifecycle.finishing:
+        return deadlines
+    if last.memory_save is not None:
+        deadlines.append(last.memory_save.repeat_s)
+    elif last.emergency_save is None:
+        deadlines.append(None if last.is_repeat else last.step_due_s)
+    elif last.emergency_save.until_s is not None:
+        deadlines += [last.emergency_save.until_s, last.emergency_save.offers_due_s if last.signal else None]
+    return deadlines

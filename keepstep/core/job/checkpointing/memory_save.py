@@ -1,4 +1,4 @@
-"""Save a transparent job from its agents' memory, when no live rank holds state.
+"""Save a transparent job from its agents' memory, when no live rank holds state, or none answers.
 
 Each node lists the lineages to which its share of the ranks could be restored, and then writes their parts of the newest
 one that all have listed. Requests are repeated until they are answered.
@@ -32,10 +32,7 @@ def can_save_from_memory(state: JobState) -> bool:
 def begin_memory_save(state: JobState, last: LastSave, now_s: float) -> None:
     """Ask the nodes what they could save. Requires `can_save_from_memory`."""
     state.log("no live rank holds state, so the agents save the snapshots and mirrors in their memory")
-    for number in list(state.member_ranks):
-        # A replacement that completed its recovery would change the mirrors while they are copied.
-        if state.members.workers[number].active and is_warming_up(state, number):
-            state.kill(number, "the job is saving its last checkpoint")
+    end_warm_ups(state)
     serial = state.checkpoints.new_serial(now_s)
     requests = {
         node: SaveFromMemory(node=node, serial=serial, sources={rank: _source(state, rank) for rank in ranks})
@@ -43,6 +40,13 @@ def begin_memory_save(state: JobState, last: LastSave, now_s: float) -> None:
     }
     last.memory_save = MemorySave(serial=serial, requests=requests, pending=set(requests))
     advance_memory_save(state, last, now_s)
+
+
+def end_warm_ups(state: JobState) -> None:
+    """Kill the replacements. One that completed its recovery would change the mirrors while they are copied."""
+    for number in list(state.member_ranks):
+        if state.members.workers[number].active and is_warming_up(state, number):
+            state.kill(number, "the job is saving its last checkpoint")
 
 
 def _ranks_by_node(state: JobState) -> dict[str, list[int]]:

@@ -50,6 +50,7 @@ class SupersededSession:
         self.lock = threading.RLock()
         self.store: Any = None
         self.local_barrier = None
+        self.checkpoints = Mock(abandoned_generation=-1)
         self.retired_stores: list[Any] = []
         self.segment, self.groups, self.copying, self.abort = Mock(), Mock(), threading.Event(), Mock()
 
@@ -69,6 +70,8 @@ class SupersededSession:
         assert self.machine.generation is not None
         return self.machine.generation.number
 
+    _is_abandoned = Session._is_abandoned
+
     def is_current(self, generation: Generation) -> bool:
         return Session.is_current(self, generation)  # type: ignore[arg-type]
 
@@ -78,6 +81,19 @@ def test_store_of_superseded_generation_is_aborted_on_creation() -> None:
     session.announce(NEWER)  # while the old groups are being released, so nothing of OLDER exists to abort
     with pytest.raises(StoreAborted):
         recovery_steps.open_fabric(session, OLDER)
+
+
+def test_emergency_save_abandons_the_recovery_until_a_newer_one_begins() -> None:
+    session: Any = SupersededSession()
+    session.checkpoints.abandoned_generation = OLDER.number
+    with pytest.raises(StoreAborted):
+        recovery_steps.open_fabric(session, OLDER)
+
+    session.released = False
+    session.todo = deque(["connect"])
+    session.checkpoints.serve_emergency_save.side_effect = lambda: next(rounds)
+    rounds = (session.announce(generation) for generation in (OLDER, NEWER))
+    assert Session.next_action(session) == "connect" and session.generation_number == NEWER.number
 
 
 def test_fabric_of_superseded_generation_is_aborted_on_creation(

@@ -1,0 +1,1 @@
+"""The campaign that stops jobs during hangs, validations and recoveries."""
