@@ -111,16 +111,19 @@ class Stragglers:
             if timed.rank == 0:
                 self._extra_work.note_window(timed, *others)
         detail = f"compute time {timed.compute_s:.3g} s per step, other ranks {others[0]:.3g} s"
-        if timed.rank == 0 and slot.slow >= WINDOWS > self._extra_work.exceeded:
+        # The verdict is that of the last full windows, but the ratio is current. A warning needs both.
+        ratio = timed.compute_s / others[0]
+        is_slow = slot.slow >= WINDOWS and ratio > MIN_RATIO and timed.compute_s - others[0] > MIN_EXCESS_S
+        if timed.rank == 0 and is_slow and self._extra_work.exceeded < WINDOWS:
             detail += f", {USUAL_FOR_RANK_0}"
         return SignalSeen(
             node=node,
             source=SOURCE,
             kind=KIND,
-            severity="warn" if slot.slow >= WINDOWS else "info",
+            severity="warn" if is_slow else "info",
             slot=timed.slot,
             device=f"rank{timed.rank}",
-            value=round(timed.compute_s / others[0], 3),
+            value=round(ratio, 3),
             detail=detail,
         )
 

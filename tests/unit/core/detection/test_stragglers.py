@@ -189,3 +189,30 @@ def test_rank_0_migrates_only_if_it_has_become_slower(
             engine.settle(decision, now_s)
             done.append(decision.did.value)
     assert done == actions
+
+
+@pytest.mark.parametrize(
+    ("rank", "times_s", "severity"),
+    [
+        (1, (1.0, 1.05), "warn"),
+        (1, (1.0, 1.02), "info"),
+        (1, (1.06, 1.06), "info"),
+        (1, (0.01, 0.011), "info"),
+        (0, (1.0, 1.0), "info"),
+    ],
+    ids=["still slow", "faster again", "the other slows down", "steps get short", "rank 0"],
+)
+def test_warning_between_windows_needs_a_current_lag(rank, times_s, severity):
+    detector = Stragglers()
+
+    def report(steps, other_s, own_s):
+        timed = [
+            ComputeTimed(rank=number, slot=number, steps=steps, window=WINDOW, compute_s=time_s, scatter_s=0.0)
+            for number, time_s in ((rank, own_s), (1 - rank, other_s))
+        ]
+        return detector.compare("n0", timed, steps / 10)[0]
+
+    report(WINDOW, 1.0, 1.06)
+    assert report(2 * WINDOW, 1.0, 1.06).severity == "warn"
+    signal = report(2 * WINDOW + 10, *times_s)
+    assert signal.severity == severity and "first steps" not in signal.detail
