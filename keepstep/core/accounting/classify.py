@@ -12,7 +12,7 @@ import enum
 import re
 import signal
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from keepstep.core.accounting.health_warnings import Meaning, meaning_of
@@ -108,6 +108,7 @@ class FailureRecord:
         in_maintenance: All its victims were lost to planned work, such as on a node that was being drained.
         repeats: The earlier incident that already stands for the warning behind this migration.
         refuted: Why the suspicion behind it turned out wrong, or empty.
+        returned_nodes: The nodes whose return has shown that. Releases up to 0.6.0 did not record them.
         kernel: Kernel log lines from the affected nodes.
         places: Worker -> (node, slot).
         step_s: The average step time before the failure.
@@ -127,6 +128,7 @@ class FailureRecord:
     in_maintenance: bool = False
     repeats: int | None = None
     refuted: str = ""
+    returned_nodes: set[str] = field(default_factory=set)
     blame: Mapping[str, Any] = field(default_factory=dict)
     kernel: Sequence[str] = ()
     folders: Sequence[str] = ()
@@ -195,6 +197,41 @@ def classify(record: FailureRecord) -> Classification:
 
     A correction can only add an unresolved failure to a rate or turn a resolved one into one.
     """
+    found = _classify(record)
+    # A wrong suspicion that has done harm counts against Keepstep, whatever else has failed.
+    if record.refuted and not found.counted and (victims := _unrefuted_victims(record)):
+        return _classify(_without_suspicion(record, victims))
+    return found
+
+
+def _unrefuted_victims(record: FailureRecord) -> list[Mapping[str, Any]]:
+    """Return the victims that the job would have lost even without the refuted suspicion and its recovery."""
+    # A rank's later victims are its replacements, which only the recovery has brought into the job.
+    first_lost = {victim.get("rank"): victim for victim in reversed(record.victims)}
+
+    def has_failed(victim: Mapping[str, Any]) -> bool:
+        if victim.get("may_follow_peer") or victim.get("status") in KEEPSTEP_EXITS:
+            return False
+        if victim.get("cause") in ("node", "suspicion"):
+            return bool(record.returned_nodes) and victim.get("node") not in record.returned_nodes
+        return True
+
+    return [
+        victim for victim in record.victims if first_lost[victim.get("rank")] is victim and has_failed(victim)
+    ]
+
+
+def _without_suspicion(record: FailureRecord, victims: Sequence[Mapping[str, Any]]) -> FailureRecord:
+    """Return the record as if only these victims had been lost."""
+    evidence = {
+        key: value for key, value in (record.incident.get("evidence") or {}).items() if key != SUSPICION
+    }
+    facts = {"cause": victims[0].get("cause"), "reason": victims[0].get("reason", "")}
+    incident = {**record.incident, **facts, "victims": victims, "evidence": evidence}
+    return replace(record, refuted="", incident=incident)
+
+
+def _classify(record: FailureRecord) -> Classification:
     recorded = _cause(record)
     cause, confidence, because = _corrected(record) or recorded
     outcome = _outcome(record)

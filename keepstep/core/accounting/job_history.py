@@ -197,6 +197,7 @@ class _Reader:
             case about if about == REFUTED_NOTE and (record := self._by_number.get(int(body["incident"]))):
                 record.entries.append(sequence)
                 record.refuted = str(body["reason"]) or "the suspicion was wrong"
+                record.returned_nodes.update(filter(None, [body.get("node")]))
             case "evidence" if (record := self._by_number.get(int(body["incident"]))) is not None:
                 nodes = body.get("nodes") or ()
                 record.entries.append(sequence)

@@ -22,9 +22,11 @@ def record_suspicion(state: JobState, observation: Observation, now_s: float, *,
         state.persist("incident_phase", incident.body())
 
 
-def refute_suspicion(state: JobState, incident: int, reason: str) -> None:
-    text = f"incident {incident} needed no recovery: {reason}"
-    state.persist("note", {"about": REFUTED_NOTE, "incident": incident, "reason": reason, "text": text})
+def refute_suspicion(state: JobState, incident: int, reason: str, node: str = "") -> None:
+    """Record that the suspicion against `node`, or else against a GPU, was wrong. Other victims may have failed."""
+    text = f"the suspicion behind incident {incident} was wrong: {reason}"
+    facts = {"incident": incident, "reason": reason, "node": node, "text": text}
+    state.persist("note", {"about": REFUTED_NOTE, **facts})
     state.log(text, "warning")
 
 
@@ -42,4 +44,5 @@ def refute_if_returned(state: JobState, event: AgentJoined, now_s: float) -> Non
         and now_s < given_up.timeout_at_s
         and not state.all_members.isdisjoint(event.workers)
     ):
-        refute_suspicion(state, given_up.incident, f"node {event.node} has returned with its workers alive")
+        reason = f"node {event.node} has returned with its workers alive"
+        refute_suspicion(state, given_up.incident, reason, event.node)

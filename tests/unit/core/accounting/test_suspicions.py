@@ -8,7 +8,7 @@ from keepstep.core.accounting.classify import Cause, classify
 from keepstep.core.accounting.guarantee import Terms, report
 from keepstep.core.actions import Persist
 from keepstep.core.causes import EndCause
-from keepstep.core.events import AgentJoined, AgentLost, ScriptFailed, StopRequested
+from keepstep.core.events import AgentJoined, AgentLost, ScriptFailed, StopRequested, WorkerSuspected
 from keepstep.core.process_status import KEEPSTEP_EXITS
 from keepstep.core.state.earlier_ledgers import EntryUpgrader
 from keepstep.core.state.incident import REFUTED_NOTE, SUSPICION
@@ -24,7 +24,7 @@ from tests.unit.core.accounting.test_guarantee import (
     rolled_back,
     same_failure,
 )
-from tests.unit.core.cluster import cluster
+from tests.unit.core.cluster import cluster, stay_silent
 from tests.unit.core.harness import report_failure, started, training
 
 STUCK = "rank 1: worker 1 is considered failed (a kernel is stuck: its GPU has made no progress for 31 s)"
@@ -34,6 +34,14 @@ def refuted(job, incident=1, reason="it was busy"):
     job.past.append(
         Persist(kind="note", body={"about": REFUTED_NOTE, "incident": incident, "reason": reason})
     )
+    return job
+
+
+def suspected_and_rebuilt():
+    job = training(spares=1)
+    job.send(WorkerSuspected(worker=1, reason="hung"))
+    job.advance_time(0.5)
+    job.resume_all(6)
     return job
 
 
@@ -52,7 +60,7 @@ def counts_against(found):
 
 
 def test_report_lists_needless_recoveries_without_credit():
-    jobs = [killed_and_rebuilt(), refuted(killed_and_rebuilt()), refuted(rolled_back())]
+    jobs = [killed_and_rebuilt(), refuted(suspected_and_rebuilt()), refuted(rolled_back())]
     found = report([history_of(job) for job in jobs], Terms(), 0, BEGAN_S + DAY_S, BEGAN_S + DAY_S)
     assert (found["total"]["resolved_supported"], found["total"]["supported_failures"]) == (1, 2)
     assert found["needless_recoveries"] == 2
@@ -73,6 +81,46 @@ def test_refuted_suspicion_that_cost_the_job_is_not_the_scripts_fault():
 def test_needless_recovery_that_changed_the_state_counts():
     [record] = history_of(refuted(killed_and_rebuilt())).failures
     assert counts_against(classify(replace(record, incident={**record.incident, "bit_exact": False})))
+
+
+def given_up(nodes):
+    """Return a job of four replicas on the nodes a to d, which has replaced the ranks of these silent nodes."""
+    job = cluster(dict.fromkeys("abcdefg", 1), world_size=4, shards="xxxx")
+    stay_silent(job, nodes, 10)
+    assert job.generation.number == 1
+    return job
+
+
+def after_return(job, nodes):
+    job.advance_time(1)
+    job.resume_all(6)
+    for node in nodes:
+        job.send(AgentJoined(node=node, slots=1, workers=("abcd".index(node),), peer=f"{node}:7"))
+    return only(job)
+
+
+@pytest.mark.parametrize(("status", "cause"), [(-9, Cause.HOST), (-7, Cause.HARDWARE)])
+def test_crash_during_a_needless_recovery_is_a_resolved_failure(status, cause):
+    job = given_up("b")
+    job.die(2, status)
+    found = after_return(job, "b")
+    assert found.counted and found.resolved and not found.needless
+    assert found.cause is cause and "rank 2" in found.because
+
+
+@pytest.mark.parametrize(("returned", "is_needless"), [("b", False), ("c", False), ("bc", True)])
+def test_return_of_one_node_does_not_excuse_the_loss_of_another(returned, is_needless):
+    found = after_return(given_up("bc"), returned)
+    assert bool(found.needless) == is_needless
+    assert found.counted == found.resolved == (not is_needless)
+
+
+@pytest.mark.parametrize(("rank", "status"), [(1, -9), *((2, status) for status in KEEPSTEP_EXITS)])
+def test_needless_recovery_gets_no_credit_for_its_own_victims(rank, status):
+    job = given_up("b")
+    job.die(job.generation.ranks[rank], status)
+    found = after_return(job, "b")
+    assert found.needless and not found.resolved
 
 
 def test_refutation_of_an_unknown_incident_changes_nothing():

@@ -207,7 +207,9 @@ def test_warning_between_windows_needs_a_current_lag(rank, times_s, severity):
 
     def report(steps, other_s, own_s):
         timed = [
-            ComputeTimed(rank=number, slot=number, steps=steps, window=WINDOW, compute_s=time_s, scatter_s=0.0)
+            ComputeTimed(
+                rank=number, slot=number, steps=steps, window=WINDOW, compute_s=time_s, scatter_s=0.0
+            )
             for number, time_s in ((rank, own_s), (1 - rank, other_s))
         ]
         return detector.compare("n0", timed, steps / 10)[0]
