@@ -35,3 +35,4 @@ EXIT_RANK_READ = 83  # a hot spare exits instead of giving its script a provisio
 EXIT_SANDBOX_REMOVED = 84  # a cleanup has removed the scratch space of a spare
 EXIT_OUTDATED = 85  # a spare has read another version of a file than the ranks, which a new one will not
 EXIT_GPU_BUSY = 86  # its GPU has not finished its work after an abort, which a long kernel explains too
+EXIT_WARM_UP_STOPPED = 87  # an early warm-up would have used a service, a port or the ranks' memory

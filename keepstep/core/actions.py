@@ -121,12 +121,14 @@ class Prepare:
     `source`.
 
     The source serves its state at `address`. The worker replies with `MigrationTargetReady`.
+    With `is_early`, this is no migration: the source is silent, and keeps its rank if it returns.
     """
 
     worker: int
     rank: int
     source: int
     address: str
+    is_early: bool = False
 
 
 @message("StartFill")

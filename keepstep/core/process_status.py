@@ -17,6 +17,7 @@ KEEPSTEP_EXITS = (
     exit_codes.EXIT_WARMUP_FAILED,
     exit_codes.EXIT_PEER_LOST,
     exit_codes.EXIT_GPU_BUSY,
+    exit_codes.EXIT_WARM_UP_STOPPED,
 )
 # Ends the error with which Keepstep times out a collective. Ledgers store it, so it cannot change.
 RANKS_MISSING = "not all ranks have arrived"

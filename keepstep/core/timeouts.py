@@ -27,12 +27,17 @@ class TimeoutEffect(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Workload:
-    """Measurements of one rank, 0 if unknown. `startup_s` runs from process start to the second update."""
+    """Measurements of one rank, 0 if unknown.
+
+    `startup_s` runs from process start to the second update. `setup_s` is the part of it after the ranks have met, and
+    so leaves out the imports.
+    """
 
     step_s: float = 0.0
     state_bytes: int = 0
     startup_s: float = 0.0
     nccl_setup_s: float = 0.0  # of its slowest communicator
+    setup_s: float = 0.0
 
     def merged(self, other: Workload) -> Workload:
         """Return the larger value of each measurement."""
@@ -41,6 +46,7 @@ class Workload:
             state_bytes=max(self.state_bytes, other.state_bytes),
             startup_s=max(self.startup_s, other.startup_s),
             nccl_setup_s=max(self.nccl_setup_s, other.nccl_setup_s),
+            setup_s=max(self.setup_s, other.setup_s),
         )
 
 

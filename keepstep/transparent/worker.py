@@ -35,6 +35,7 @@ from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import Heap
+from keepstep.transparent.startup import early_warm_up
 from keepstep.transparent.takeover.migration import TransparentMigrationSource
 from keepstep.transparent.takeover.recovery import RecoveryThread
 from keepstep.transparent.takeover.replacement import Replacement
@@ -163,6 +164,7 @@ class TransparentWorker:
     def _choose_rank(self, generation: Generation | None) -> int:
         session = self._session
         if generation is not None:
+            early_warm_up.end()  # a restarted agent does not repeat the `Prepare` that has begun one
             return rank_in(session, generation)
         assert session.prepare is not None
         return session.prepare.rank

@@ -39,6 +39,11 @@ def test_long_queue_of_short_kernels_is_left_alone(stub, mode):
     assert not job.ledger("incident")
 
 
+def test_spare_warms_up_while_the_job_waits_for_a_stuck_gpu(stub):
+    incidents = recover(stub, "transparent", "ddp", "stuck_kernel:1:8", options=())
+    assert victims_of(incidents) == [[(1, "suspicion")]] and incidents[0]["evidence"]["early_warm_up"]
+
+
 def test_long_kernel_is_mistaken_only_once(stub):
     faults = "slow_kernel:1:12:always slow_kernel:0:20"
     assert victims_of(recover(stub, "transparent", "fsdp", faults)) == [[(1, "suspicion")]]

@@ -107,7 +107,7 @@ NOT_DRILLED_HERE = {
     "trl_rollouts.py": "drilled in test_rollouts.py",
     "trl_sft.py": "drilled in test_libraries.py",
     "uneven.py": "unprotected on purpose",
-    "until_told.py": "paced by a file, for test_cleanups.py",
+    "until_told.py": "paced by a file, for test_cleanups.py and test_early_warm_ups.py",
     "uses_store.py": "drilled in test_store.py",
 }
 

@@ -2,7 +2,7 @@
 
 Detectors only report what they see. Silence may end by itself, and torchrun would then finish the job. So the rule
 acts on silence only if being wrong costs no step, and only when the wait has cost as much as the recovery would.
-A real failure then costs at most about twice its recovery.
+A real failure then costs at most about twice its recovery, and about once if a spare warms up during the wait.
 """
 
 from __future__ import annotations

@@ -69,6 +69,7 @@ from keepstep.core.job.scheduling.node_groups import placement_deadlines, reserv
 from keepstep.core.job.scheduling.preemption import preemption_deadlines, request_machine
 from keepstep.core.job.scheduling.spare_checks import advance_checks, check_deadlines
 from keepstep.core.job.startup import advance_startup, restart_all_ranks
+from keepstep.core.job.suspicions.early_warm_ups import hand_over, make_room_for, prepared_spares
 from keepstep.core.job.suspicions.timeouts import restore_deadline_s
 from keepstep.core.job.waiting import refill_later, wait_for, waiting_deadlines
 from keepstep.core.ranks import changed_ranks
@@ -264,6 +265,7 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
         if len(vacant) > MANY_VACANT_RANKS and state.phase is JobPhase.RUNNING:
             state.recovery.gather_until_s = now_s + VACANCY_CHECK_S
         return
+    hand_over(state, dict(zip(vacant, chosen, strict=True)))
     generation = replacement_generation(newest, gone, chosen, tuple(state.moves.retired))
     if state.transparent and vacant and state.incident is not None:
         state.incident.evidence[WARM_UP] = True
@@ -295,7 +297,9 @@ def _choose_workers(state: JobState, vacant: Sequence[int], now_s: float) -> lis
     """Return an idle worker for each vacant rank, or else None after arranging for more."""
     in_place = successors_in_place(state, vacant, now_s) if state.recovery.in_place else {}
     reserved = {worker.number for worker in in_place.values()}
-    others = [rank for rank in vacant if rank not in in_place]
+    reserved.update(warm_up.spare for warm_up in state.early_warm_ups.by_rank.values())
+    prepared = prepared_spares(state, vacant)
+    others = [rank for rank in vacant if rank not in in_place and rank not in prepared]
     grouped = reserve_workers(state, others, reserved, now_s)
     reserved.update(worker.number for worker in grouped.values())
     others = [rank for rank in others if rank not in grouped]
@@ -313,7 +317,7 @@ def _choose_workers(state: JobState, vacant: Sequence[int], now_s: float) -> lis
             return None
     trusted = [spare for spare in spares if not state.node_groups.avoids((spare.node, spare.slot), now_s)]
     chosen = iter(choose_replacements(state, others, trusted if len(trusted) >= len(others) else spares))
-    placed = in_place | grouped
+    placed = prepared | in_place | grouped
     return [placed[rank].number if rank in placed else next(chosen) for rank in vacant]
 
 
@@ -441,6 +445,8 @@ def _acquire_workers(
         wait_for(state, f"{describe_evictions(leaving)}, for {ranks}", now_s, times_out=True)
         return
     wanted = missing - sum(worker.number not in reserved for worker in state.members.starting())
+    if wanted > 0:
+        make_room_for(state, vacant)
     reuse_quarantined_slots(state, wanted, f"for {ranks}")
     restarts, limit = state.restarts, state.config.max_restarts
     renew_budget(state, now_s)
@@ -559,6 +565,7 @@ def _refill(state: JobState, now_s: float) -> None:
     missing = config.world_size + config.spares - state.members.active_count()
     for node, slot in state.healthiest_first(state.free_slots(), now_s)[: max(0, missing)]:
         state.start_worker(node, slot, f"new spare on slot {slot} of {node}")
+        state.early_warm_ups.worker_started()
 
 
 def _stop_drained_spares(state: JobState) -> None:

@@ -19,7 +19,7 @@ from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.state.checkpoints import LastSave
 from keepstep.core.state.earlier_ledgers import EntryUpgrader
 from keepstep.core.state.generations import generation_from_body
-from keepstep.core.state.incident import ITEM_NOTE, incident_from_body
+from keepstep.core.state.incident import EARLY_WARM_UP, ITEM_NOTE, incident_from_body
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.nodes import UNDATED, AgentConnectionState, NodeState
@@ -40,6 +40,7 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
     """
     open_incident: Mapping[str, Any] | None = None
     lost: dict[str, bool] = {}  # by node
+    warmed_up: list[int] = []  # the spares that have begun an early warm-up
     upgrader = EntryUpgrader()
     for entry in entries:
         body = upgrader.upgrade(entry.kind, entry.body)
@@ -55,10 +56,14 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
                 open_incident = body
             case "incident_closed":
                 open_incident = None
+                state.recovery.measured.learn(body)
             case "note":
                 _restore_note(state, body, clock_shift_s)
                 if body.get("about") in ("node", "node_lost"):
                     lost[str(body["node"])] = body["about"] == "node_lost"
+                if body.get("about") == EARLY_WARM_UP:
+                    warmed_up += map(int, body["workers"])
+                    state.early_warm_ups.discarded += len(body["workers"])
                 if body.get("about") == ITEM_NOTE and open_incident is not None:
                     items = [*open_incident[body["key"]], body["item"]]
                     open_incident = {**open_incident, body["key"]: items}
@@ -73,6 +78,9 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
                 state.conclude(EndJob(exit_code=int(body["exit_code"]), reason=str(body["reason"])))
     state.protection.shards = state.protection.replicas.shards()
     _restore_workers(state, lost)
+    for number in warmed_up:
+        if state.members.workers[number].stage is WorkerStage.STARTING:  # no generation has given it its rank
+            state.members.workers[number].stage = WorkerStage.ENDING
     state.cancel_rehearsal("the controller has restarted")
     if open_incident is not None:
         # Resumed members will report again, and dead ones are found when their agent rejoins.
@@ -120,6 +128,7 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             state.members.adopt(
                 Worker(number=int(body["worker"]), node=str(body["node"]), slot=int(body["slot"]))
             )
+            state.early_warm_ups.worker_started()
         case "launch":
             launch, first = state.members.launch, int(body["first_worker"])
             launch.ranks = {first + rank: rank for rank in range(state.config.world_size)}

@@ -159,6 +159,7 @@ from keepstep.core.job.scheduling.spare_checks import (
 )
 from keepstep.core.job.status import snapshot
 from keepstep.core.job.suspicions.costs import script_timeouts_changed
+from keepstep.core.job.suspicions.early_warm_ups import advance_early_warm_ups, spare_warmed_up
 from keepstep.core.job.suspicions.records import refute_if_returned
 from keepstep.core.job.suspicions.silence import judge_suspects
 from keepstep.core.job.suspicions.stalls import collective_stalled, ranks_stalled
@@ -210,6 +211,7 @@ class JobMachine:
             advance_gpu_layout(state)
             advance_policy(state, now_s)
             advance_preemptions(state, now_s)
+            advance_early_warm_ups(state, now_s)
             advance(state, now_s)
             forget_lost_observers(state)
             self._warm_up_spares()
@@ -350,6 +352,7 @@ class JobMachine:
                 source_ready(state, event)
             case MigrationTargetReady():
                 target_ready(state, event, now_s)
+                spare_warmed_up(state, event)
             case BackfillEnded():
                 backfill_ended(state, event)
             case _ if isinstance(event, PreemptionEvent):

@@ -138,6 +138,8 @@ REFUTED_NOTE = "suspicion_refuted"  # a note: the suspicion of an "incident" was
 CHECKPOINT = "checkpoint"  # key of `evidence`: the checkpoint that a rollback loaded, and its step
 RECOVERY_FAILED = "recovery_failed"  # key of `evidence`: why a job that was protected did not recover
 WARM_UP = "warm_up"  # key of `evidence`: the recovery includes a replacement's warm-up
+# Key of `evidence`: a spare had begun that warm-up during the wait. Also a note, with the "workers" that begin one.
+EARLY_WARM_UP = "early_warm_up"
 RECOVERED = ("rebuilt", "moved", "same_map")  # the resolutions that can be bit-exact
 MAX_UNVERIFIED_CHARS = 4000
 MAX_ASSUMED = 256  # variables in `assumed_constant`, and files in `changed_inputs`

@@ -71,7 +71,7 @@ from keepstep.core.state.scheduling.gpus import GpuUse
 from keepstep.core.state.scheduling.migrations import Migrations
 from keepstep.core.state.scheduling.node_groups import NodeGroups
 from keepstep.core.state.scheduling.preemptions import Preemptions
-from keepstep.core.state.scheduling.spares import SparePool
+from keepstep.core.state.scheduling.spares import EarlyWarmUps, SparePool
 from keepstep.core.state.suspicions import Suspicions
 from keepstep.core.types import Generation
 from keepstep.exit_codes import EXIT_UNPROTECTED
@@ -210,6 +210,7 @@ class JobState:
 
     # Scheduling
     spare_pool: SparePool = field(default_factory=SparePool)
+    early_warm_ups: EarlyWarmUps = field(default_factory=EarlyWarmUps)
     moves: Migrations = field(default_factory=Migrations)
     exclusions: Exclusions = field(default_factory=Exclusions)
     node_groups: NodeGroups = field(default_factory=NodeGroups)
@@ -375,6 +376,11 @@ class JobState:
     def reserves(self) -> list[Worker]:
         """Return the idle workers that can take a rank now or after a backfill job is evicted."""
         return [*self.spares(), *self.backfill_blocked_spares()]
+
+    def claimed_spares(self) -> dict[int, int]:
+        """Map each migration's target, and each spare that warms up early, to the rank that it is meant for."""
+        early = self.early_warm_ups.by_rank
+        return self.moves.targets() | {warm_up.spare: rank for rank, warm_up in early.items()}
 
     def suspects(self) -> list[NodeState]:
         """Return the nodes whose agents are disconnected or missing heartbeats."""
@@ -712,7 +718,9 @@ class JobState:
             incident.close(now_s, resolution)
             if self.transparent:
                 incident.judge_comparisons()
-            self.persist("incident_closed", incident.body())
+            body = incident.body()
+            self.persist("incident_closed", body)
+            self.recovery.measured.learn(body)
             self.recovery.incident_closed(incident)
             if REHEARSAL in incident.evidence:
                 is_stopping = self.lifecycle.stopping is not None

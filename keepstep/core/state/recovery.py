@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import Any
 
-from keepstep.core.state.incident import Incident
+from keepstep.core.state.incident import EARLY_WARM_UP, RESTORE_FAILURES, Incident
 from keepstep.core.state.membership import Place
 
 # A worker puts this into its report if its own code has raised the error, and no connection or peer has failed.
@@ -68,6 +70,34 @@ class FailureReport:
 
 
 @dataclass(slots=True, kw_only=True)
+class MeasuredRecovery:
+    """What the latest recovery or rehearsal in transparent mode took, or None before the first.
+
+    The repeated step is left out, because it may have held an evaluation.
+
+    Attributes:
+        warm_up_s: From the assignment of an idle worker until it had run the setup.
+        restore_s: From the connection of the ranks until that worker had its state.
+    """
+
+    warm_up_s: float | None = None
+    restore_s: float | None = None
+
+    def learn(self, incident: Mapping[str, Any]) -> None:
+        """Take the times from the body of a closed incident, unless it needed several attempts."""
+        phases_s = incident.get("phases_s", {})
+        if incident.get("resolution") != "rebuilt" or "warm_up" not in phases_s:
+            return
+        # Survivors that restart in place may need a generation of their own.
+        has_restarts = bool(incident.get("restarted_in_place"))
+        if len(incident["generations"]) > 1 + has_restarts or RESTORE_FAILURES in incident["evidence"]:
+            return
+        self.restore_s = sum(phases_s.get(name, 0.0) for name in ("vote", "restore", "transfer"))
+        if has_restarts or EARLY_WARM_UP not in incident["evidence"]:
+            self.warm_up_s = phases_s["warm_up"]
+
+
+@dataclass(slots=True, kw_only=True)
 class RecoveryState:
     """The failures of workers that the controller has yet to answer, and those that it counts.
 
@@ -95,6 +125,7 @@ class RecoveryState:
     snapshot_failed: bool = False
     last_exit_s: dict[Place, float] = field(default_factory=dict)
     last_incident: Incident | None = None
+    measured: MeasuredRecovery = field(default_factory=MeasuredRecovery)
     _is_last_incident_new: bool = False
 
     def incident_closed(self, incident: Incident) -> None:

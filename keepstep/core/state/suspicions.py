@@ -80,6 +80,8 @@ class Suspicions:
         awaited_since_s: Since when some rank is no suspect, or None if all are.
         group_timed_out_s: When a rank was last seen waiting for longer than its group's timeout.
         silent: The wait for stopped or unreachable ranks.
+        silent_workers: Since when each worker in that wait has been silent.
+        stalled_workers: The same for workers whose GPUs stand still. It holds at `stalled_at_step` published steps.
         silence_ended_s: When the last such wait ended.
         running: The wait for running ranks or GPUs. It holds while `running_at_step` steps are published.
         logged: The suspects whose wait has been logged.
@@ -96,6 +98,9 @@ class Suspicions:
     pending: PendingReplacement | None = None
     given_up: dict[str, GivenUpNode] = field(default_factory=dict)
     silent: Awaited | None = None
+    silent_workers: dict[int, float] = field(default_factory=dict)
+    stalled_workers: dict[int, float] = field(default_factory=dict)
+    stalled_at_step: int = 0
     silence_ended_s: float = -math.inf
     running: Awaited | None = None
     running_at_step: int = 0
@@ -107,6 +112,13 @@ class Suspicions:
     def has_interrupted(self) -> bool:
         """Whether the ranks' failure reports and exits are the controller's own doing, and must wait."""
         return self.pending is not None and self.pending.has_interrupted
+
+    def silent_since_s(self, published: int) -> dict[int, float]:
+        """Return the workers that the job waits for and may replace, with the start of each one's silence."""
+        return self.silent_workers or (self.stalled_workers if self.stalled_at_step == published else {})
+
+    def judge_by(self, at_s: float) -> None:
+        self.due_s = at_s if self.due_s is None else min(self.due_s, at_s)
 
     def interrupt_answered(self, node: str) -> None:
         if self.pending is not None:

@@ -28,6 +28,7 @@ from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.inputs.watch import SpareInputs
 from keepstep.transparent.sandbox.network import guard
 from keepstep.transparent.sandbox.network.ports import PrivatePorts
+from keepstep.transparent.startup import early_warm_up
 from keepstep.transparent.startup.preparation import IdlePreparation
 from keepstep.wire.memory import background
 from keepstep.worker.process import local_rank, output
@@ -95,10 +96,15 @@ class _Spare:
         if process_inputs().known.shared is None:
             self._exit_if_outdated()
         self._preparation.end()
-        guard.lift()
-        if self._waiter.migrating:
-            sandbox.before_leaving(PrivatePorts(only_if_taken=True).claim_real_ports)
         self._drills.close()
+        if self._waiter.is_early:
+            if not self._ran_ahead:
+                guard.install(self._before_contact, sandbox.scratch_directory(), is_drill=False)
+            early_warm_up.begin()
+        else:
+            guard.lift()
+            if self._waiter.migrating:
+                sandbox.before_leaving(PrivatePorts(only_if_taken=True).claim_real_ports)
         if self._set_nvml_check:
             os.environ.pop(NVML_CHECK, None)
         sandbox.fetch_history(rank)
@@ -142,12 +148,14 @@ class _Spare:
             self._drills.start(message, self._waiter.gpu_target(message.rank))
 
     def _before_contact(self, contact: guard.ServiceContact) -> None:
-        if not contact.can_wait:
-            self._give_up_running_ahead(f"was about to use {contact.peer}")
-        print(f"keepstep: waiting for a rank before using {contact.peer}", file=sys.stderr, flush=True)
-        if threading.current_thread() is not threading.main_thread():
-            self._let_main_thread_run()
+        if not self._waiter.is_early:
+            if not contact.can_wait:
+                self._give_up_running_ahead(f"was about to use {contact.peer}")
+            print(f"keepstep: waiting for a rank before using {contact.peer}", file=sys.stderr, flush=True)
+            if threading.current_thread() is not threading.main_thread():
+                self._let_main_thread_run()
         rank_environment.await_final()
+        early_warm_up.stop(f"the script was about to use {contact.peer}")
 
     def _let_main_thread_run(self) -> None:
         """Do not report a spare as idle during its imports. But the main thread may be waiting for this one."""

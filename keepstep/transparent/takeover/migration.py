@@ -17,6 +17,7 @@ from keepstep.core.worker.events import PlanDue
 from keepstep.core.worker.takeover import after_assignment
 from keepstep.transparent.external import takeovers
 from keepstep.transparent.session import TransparentSession
+from keepstep.transparent.startup import early_warm_up
 from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.process import priority
 from keepstep.worker.session.recovery.recovery_steps import all_sources_ready
@@ -105,12 +106,14 @@ class TransparentMigrationSource:
 
 
 class TransparentMigrationTarget:
-    """Keeps a worker that warms up as `rank` out of the job until the switch."""
+    """Keeps a worker that warms up as `rank` out of the job until the switch, or until a recovery needs it."""
 
     def __init__(self, session: TransparentSession, rank: int) -> None:
         self._session = session
         self._rank = rank
-        priority.deprioritize()
+        assert session.prepare is not None
+        if not session.prepare.is_early:  # otherwise the ranks are not training
+            priority.deprioritize()
         with session.lock:
             session.watchers.append(self._on_message)
             self._check_assignment(session.announced)
@@ -128,6 +131,7 @@ class TransparentMigrationTarget:
         if generation is not None and (rank := generation.rank_of(self._session.worker)) is not None:
             self._check_rank(rank)
             priority.restore_priority()
+            early_warm_up.end()
 
     def _check_rank(self, rank: int) -> None:
         if restart := after_assignment(assigned_rank=rank, warmed_up_rank=self._rank):

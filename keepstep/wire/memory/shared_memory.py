@@ -52,7 +52,7 @@ BARRIER_WORDS = (16, 17)
 _WORD_LOOP_EXIT = 23
 # Totals for metrics: steps and their ns, commit barriers and their ns, size of the latest record.
 _WORD_STEPS_TIMED, _WORD_STEPS_NS, _WORD_GATES, _WORD_GATES_NS, _WORD_RECORD_SIZE = range(24, 29)
-_WORD_NCCL_SETUP_NS = 39
+_WORD_SETUP_NS, _WORD_NCCL_SETUP_NS = 38, 39
 _WORD_STATE_BYTES, _WORD_STARTUP_NS, _WORD_INHERITED_STEP_NS = range(40, 43)
 _WORD_OVERDUE_MS, _WORD_STALLED_MS = 43, 45
 _WORD_HEARTBEAT_NS, _WORD_WAIT, _WORD_USES_GPU, _WORD_TIMEOUT_EFFECT = range(46, 50)
@@ -364,6 +364,7 @@ class WorkerSegment:
             state_bytes=words[_WORD_STATE_BYTES],
             startup_s=words[_WORD_STARTUP_NS] / 1e9,
             nccl_setup_s=words[_WORD_NCCL_SETUP_NS] / 1e9,
+            setup_s=words[_WORD_SETUP_NS] / 1e9,
         )
 
     @workload.setter
@@ -372,6 +373,7 @@ class WorkerSegment:
         self._words[_WORD_STATE_BYTES] = value.state_bytes
         self._words[_WORD_STARTUP_NS] = int(value.startup_s * 1e9)
         self._words[_WORD_NCCL_SETUP_NS] = int(value.nccl_setup_s * 1e9)
+        self._words[_WORD_SETUP_NS] = int(value.setup_s * 1e9)
 
     def computed_ns(self, steps: int) -> list[int]:
         """Return the compute time of each of the latest `steps` steps, up to 100."""

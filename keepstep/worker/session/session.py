@@ -112,6 +112,7 @@ class Session:
         self.todo: deque[WorkerAction] = deque()
         self.serving: ServeState | None = None
         self.announced: Generation | None = None
+        self.setup_began_s = clock.running_s()  # when it stopped waiting for a rank
         self.joined = False
         self.standby: StandBy | None = None
         self.prepare: Prepare | None = None  # a pending migration with this worker as its target
@@ -465,6 +466,7 @@ class Session:
                 if self.released:
                     self.terminate("the job has finished", status=0)
                 self.lock.wait(1.0)
+            self.setup_began_s = clock.running_s()
             return self.announced
 
     def join(self) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from keepstep import clock
 from keepstep.core.events import ScriptTimeoutsChanged
 from keepstep.core.timeouts import GLOO_TIMEOUT_S, MAX_TIMEOUT_S, NCCL_TIMEOUT_S, RULES, Workload
 
@@ -69,9 +70,11 @@ def measure_nccl_setup(session: Session, setup_s: float) -> None:
 
 def measure(session: Session, state_bytes: int, *, started_now: bool) -> None:
     """Record the state size, and the start-up time if this worker has just finished the job's first steps."""
-    known = session.segment.workload
-    startup_s = known.startup_s or (_process_age_s() if started_now else 0.0)
-    session.segment.workload = dataclasses.replace(known, state_bytes=state_bytes, startup_s=startup_s)
+    known = dataclasses.replace(session.segment.workload, state_bytes=state_bytes)
+    if started_now and not known.startup_s:
+        setup_s = clock.running_s() - session.setup_began_s
+        known = dataclasses.replace(known, startup_s=_process_age_s(), setup_s=setup_s)
+    session.segment.workload = known
 
 
 def _process_age_s() -> float:

@@ -1,9 +1,13 @@
-"""Trains with loader workers, slowly until the file `hurry` exists. Usage: until_told.py ddp|fsdp"""
+"""Trains with loader workers, slowly until the file `hurry` exists.
+
+Usage: until_told.py ddp|fsdp [SETUP_SECONDS [URL [late]]]. Each rank posts to the URL before that setup, or after it.
+"""
 
 import hashlib
 import os
 import sys
 import time
+import urllib.request
 from pathlib import Path
 
 import torch
@@ -14,6 +18,12 @@ from torch.utils.data import DataLoader
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 Path(f"started-{rank}").write_text("A warm-up writes this into its sandbox.")
+print(f"rank {rank} begins its setup", flush=True)
+if len(sys.argv) == 4:
+    urllib.request.urlopen(sys.argv[3], b"").close()
+time.sleep(float(sys.argv[2]) if len(sys.argv) > 2 else 0.0)
+if "late" in sys.argv:
+    urllib.request.urlopen(sys.argv[3], b"").close()
 torch.manual_seed(0)
 model = torch.nn.Linear(16, 16)
 model = fully_shard(model) if sys.argv[1] == "fsdp" else torch.nn.parallel.DistributedDataParallel(model)

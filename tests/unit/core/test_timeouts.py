@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from keepstep import clock
 from keepstep.agent.draining import NodeDrainer
 from keepstep.config.settings import resolve
 from keepstep.core.actions import Announce
@@ -31,7 +32,8 @@ LARGE = Workload(step_s=30.0, state_bytes=40 * GB, startup_s=360.0, nccl_setup_s
 @pytest.fixture
 def session(tmp_path: Path) -> Iterator[Any]:
     with WorkerSegment.create(str(tmp_path / "page"), 0) as segment:
-        yield SimpleNamespace(segment=segment, link=SimpleNamespace(welcome=SimpleNamespace(timeouts={})))
+        link = SimpleNamespace(welcome=SimpleNamespace(timeouts={}))
+        yield SimpleNamespace(segment=segment, link=link, setup_began_s=clock.running_s())
 
 
 @pytest.mark.parametrize("name", ["members", "vote", "offer", "copy", "proof"])
@@ -39,7 +41,7 @@ def test_worker_timeouts_scale_unless_set(session: Any, name: str) -> None:
     assert timeouts.timeout_s(session, name) == RULES[name].minimum_s
     session.segment.count_step(30 * 10**9, 0)
     timeouts.measure(session, 40 * GB, started_now=True)
-    assert session.segment.workload.startup_s > 0
+    assert session.segment.workload.startup_s > session.segment.workload.setup_s > 0
     assert timeouts.timeout_s(session, name) > RULES[name].minimum_s
     session.link.welcome.timeouts[name] = 7.0
     assert timeouts.timeout_s(session, name) == 7.0

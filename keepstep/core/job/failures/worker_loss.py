@@ -40,6 +40,7 @@ from keepstep.exit_codes import (
     EXIT_RESTART_IN_PLACE,
     EXIT_SANDBOX_REMOVED,
     EXIT_USAGE,
+    EXIT_WARM_UP_STOPPED,
 )
 
 # Signals that a process causes itself.
@@ -48,6 +49,7 @@ _CRASHES = (signal.SIGSEGV, signal.SIGABRT, signal.SIGILL, signal.SIGFPE)
 _RENEWALS: dict[int | None, str] = {
     EXIT_SANDBOX_REMOVED: "something has removed its temporary files",
     EXIT_OUTDATED: "it has read another version of a file than the ranks",
+    EXIT_WARM_UP_STOPPED: "its early warm-up needed a service, a port or too much memory",
 }
 
 
@@ -75,11 +77,9 @@ def process_lost(
     elif before is WorkerStage.ENDING:
         pass  # already declared lost, so its rank is being handled
     elif state.is_member(worker.number):
-        if status == EXIT_SANDBOX_REMOVED and is_warming_up(state, worker.number):
-            # The node's other spares are damaged too, and would use up the rank's attempts.
-            state.log(
-                f"{state.name(worker.number)} starts again, because something has removed its temporary files"
-            )
+        if status in (EXIT_SANDBOX_REMOVED, EXIT_WARM_UP_STOPPED) and is_warming_up(state, worker.number):
+            # A new process will not fail so. After a cleanup, other spares would, and use up the rank's attempts.
+            state.log(f"{state.name(worker.number)} starts again, because {_RENEWALS[status]}")
             reserve_own_slot(state, worker, now_s)
         elif status == EXIT_GPU_BUSY:
             # If the GPU has really stopped, a replacement on it would stall too.

@@ -121,7 +121,7 @@ def initial_groups(state: JobState) -> dict[int, NodeGroup]:
 
 def vacancies(state: JobState) -> list[str]:
     """Return the node of every place that a migration could use: unclaimed spares and free slots."""
-    claimed = state.moves.targets()
+    claimed = state.claimed_spares()
     workers = chain(state.reserves(), state.members.starting())
     nodes = [one.node for one in workers if one.number not in claimed and not state.is_member(one.number)]
     nodes += (node for node, _ in state.free_slots())

@@ -54,20 +54,24 @@ def needs_own_checkpoint(state: JobState) -> bool:
 
 def may_start_worker(state: JobState) -> bool:
     """Return whether the budget allows starting a worker for a vacant rank."""
-    return state.restarts.counted < state.config.max_restarts or _start_is_free(state)
+    has_budget = state.restarts.counted < state.config.max_restarts
+    return has_budget or state.early_warm_ups.discarded > 0 or _start_is_free(state)
 
 
 def may_start_workers(state: JobState, count: int) -> bool:
     """Return whether the budget allows starting `count` workers for one recovery."""
+    count -= state.early_warm_ups.discarded
     if count <= 0 or state.outage is not None or state.gpus.has_unused_slots:
         return True
     if _counts_recoveries(state):
-        return may_start_worker(state)
+        return state.restarts.counted < state.config.max_restarts or _start_is_free(state)
     return state.restarts.counted + count <= state.config.max_restarts
 
 
 def count_worker_start(state: JobState, now_s: float) -> None:
     """Charge the budget for a worker started for a vacant rank."""
+    if state.early_warm_ups.worker_started():
+        return
     if _start_is_free(state):
         state.restarts.total += 1
     else:

@@ -534,6 +534,7 @@ def _may_drill(state: JobState) -> bool:
         and state.progress.setup_over
         and state.incident is None
         and not state.moves.by_rank
+        and not state.early_warm_ups.by_rank
         and bool(state.spares())
         and next(unprotected_members(state), None) is None
         and ((status := protection(state)).on or status.tries_recovery)

@@ -179,7 +179,7 @@ def _evict(state: JobState, job: BackfillJob, why: str) -> None:
 
 def _idle_slots(state: JobState) -> list[tuple[str, int]]:
     """Return the slots available for backfill: free ones first, then those of spares, best spare last."""
-    claimed = state.moves.targets()
+    claimed = state.claimed_spares()
     spares = [spare for spare in reversed(state.spares()) if spare.number not in claimed]
     for spare in spares:
         state.stand_by(spare)  # it would not be told to warm up once its slot is in use

@@ -81,7 +81,7 @@ def _target_node_rejection(state: JobState, rank: int, to: str) -> str | None:
         return f"there is no node {to}: the nodes are {known}"
     if to in state.moves.draining:
         return f"node {to} is being drained ({state.moves.draining[to]}): undrain it first"
-    claimed = state.moves.targets()
+    claimed = state.claimed_spares()
     spare = any(w.node == to and w.number not in claimed for w in state.reserves())
     if not spare and not any(node == to for node, _ in state.free_slots()):
         return f"node {to} is full: it has neither an idle spare nor a free slot for rank {rank}"
@@ -568,7 +568,7 @@ def _assign_targets(state: JobState, plan: Mapping[int, OpenSlot], unit: str, no
 
 def _find_target(state: JobState, move: Migration, now_s: float) -> None:
     """Choose the best unclaimed spare, or start a worker on a free slot, or log what is missing."""
-    claimed, avoided = state.moves.targets(), _nodes_to_avoid(state, move)
+    claimed, avoided = state.claimed_spares(), _nodes_to_avoid(state, move)
     on_probation = state.spare_pool.probations.current
     # Exchanging one slow or hot GPU for another would never end.
     unfit = on_probation if _is_for_symptom(state, move) else {}

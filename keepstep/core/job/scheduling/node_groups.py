@@ -88,9 +88,17 @@ def count_slot_failure(
 
 
 def plan_recovery(
-    state: JobState, vacant: Sequence[int], reserved: Collection[int], now_s: float
+    state: JobState,
+    vacant: Sequence[int],
+    reserved: Collection[int],
+    now_s: float,
+    *,
+    reuses_slots: bool = True,
 ) -> dict[int, OpenSlot]:
-    """Return a slot for each vacant rank whose group fits on one node, without using `reserved` workers."""
+    """Return a slot for each vacant rank whose group fits on one node, without using `reserved` workers.
+
+    With `reuses_slots`, that may be the slot of a rank's last worker, if that has yet to exit.
+    """
     # A rank's own migration target is already built for it.
     placing = {rank for rank in vacant if group_of(state, rank) and _target_of(state, rank) is None}
     if not placing:
@@ -101,7 +109,7 @@ def plan_recovery(
         slowest = SlotReadiness.STARTING
     if now_s >= start_by_s:
         slowest = SlotReadiness.WARM
-    exiting = [worker for rank in placing if (worker := _worker_of(state, rank)).alive]
+    exiting = [worker for rank in placing if reuses_slots and (worker := _worker_of(state, rank)).alive]
     slots = _open_slots(state, now_s, slowest, reserved, exiting)
     plan: dict[int, OpenSlot] = {}
     for group in sorted({group_of(state, rank) for rank in placing}):
@@ -248,6 +256,8 @@ def _worker_of(state: JobState, rank: int) -> Worker:
 
 
 def _target_of(state: JobState, rank: int) -> Worker | None:
+    if (warm_up := state.early_warm_ups.by_rank.get(rank)) is not None:
+        return state.members.workers[warm_up.spare]
     move = state.moves.by_rank.get(rank)
     target = None if move is None or move.target is None else state.members.workers[move.target]
     return target if target and target.active and target.node not in state.moves.draining else None
@@ -272,7 +282,7 @@ def _open_slots(
     slots += (OpenSlot(node, slot, SlotReadiness.FREE) for node, slot in state.free_slots())
     slots += (OpenSlot(worker.node, worker.slot, SlotReadiness.EXITING) for worker in exiting)
     taken, unusable = (
-        {*reserved, *state.moves.targets()},
+        {*reserved, *state.claimed_spares()},
         state.node_health.suspected | state.moves.draining.keys(),
     )
     found: OpenSlots = {}

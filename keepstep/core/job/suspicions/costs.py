@@ -35,11 +35,38 @@ def reconnect_s(state: JobState) -> float:
 
 
 def recovery_s(state: JobState, ranks: int) -> float:
-    """Return how long it takes to replace this many ranks, from the job's own measurements."""
+    """Return how long the work takes that is left to replace this many ranks, from the job's own measurements."""
+    restore_s = state.recovery.measured.restore_s
+    if restore_s is None:
+        restore_s = state.protection.replicas.workload.state_bytes / USUAL_COPY_BYTES_PER_S
+    return _preparation_s(state, ranks) + restore_s + reconnect_s(state)
+
+
+def setup_s(state: JobState) -> float:
+    """Return how long an idle spare takes to run the script's setup."""
+    measured_s = state.recovery.measured.warm_up_s
+    return _first_setup_s(state) if measured_s is None else measured_s
+
+
+def _first_setup_s(state: JobState) -> float:
     workload = state.protection.replicas.workload
-    hot_spares = sum(spare.readiness == "hot" for spare in state.spares())
-    startup_s = 0.0 if 0 < ranks <= hot_spares and not state.transparent else workload.startup_s
-    return startup_s + workload.state_bytes / USUAL_COPY_BYTES_PER_S + reconnect_s(state)
+    return workload.setup_s or workload.startup_s  # the ledgers of earlier releases have only the latter
+
+
+def _preparation_s(state: JobState, ranks: int) -> float:
+    """Return how long it takes until that many workers can receive their state."""
+    startup_s = state.protection.replicas.workload.startup_s
+    spares = state.spares()
+    if not 0 < ranks <= len(spares):
+        imports_s = max(0.0, startup_s - _first_setup_s(state))
+        return imports_s + setup_s(state)
+    if not state.transparent and ranks <= sum(spare.readiness == "hot" for spare in spares):
+        return 0.0
+    warm_ups = state.early_warm_ups.by_rank.values()
+    if ranks > len(warm_ups):
+        return setup_s(state)
+    # A recovery would have to wait for these warm-ups too. So their limit can be generous, and is rarely reached.
+    return 0.0 if all(warm_up.is_ready for warm_up in warm_ups) else max(setup_s(state), startup_s)
 
 
 def ranks_of(state: JobState, suspects: Iterable[SuspectKey]) -> dict[int, Worker]:

@@ -196,6 +196,13 @@ def _report_wait(
             and now_s >= suspect.observation.since_s + quiet_s
         )
     ]
+    # A silence costs nothing while all ranks share it.
+    shared_until_s = now_s if suspicions.awaited_since_s is None else suspicions.awaited_since_s
+    suspicions.silent_workers = {
+        number: max(suspect.observation.since_s, shared_until_s)
+        for suspect in awaited
+        for number in ranks_of(state, [suspect.key])
+    }
     if not awaited:
         if suspicions.silent is not None:
             suspicions.silent = None

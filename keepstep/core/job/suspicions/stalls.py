@@ -231,6 +231,12 @@ def _replace_stalled_gpus(state: JobState, event: RanksStalled, now_s: float) ->
     # A GPU that cannot be replaced without a loss is left to the script's own timeout.
     if not can_restore(state, waits_s.keys()) or not can_replace(state, len(waits_s), now_s):
         return False
+    # A kernel that is known to be long must not use up a spare each time.
+    usual_s = HARMLESS_STALL_FACTOR * state.stalls.longest_harmless_s
+    state.suspicions.stalled_workers = {
+        number: now_s - stalled_s for number, stalled_s in waits_s.items() if stalled_s >= usual_s
+    }
+    state.suspicions.stalled_at_step = state.progress.published
     costs = _gpu_costs(state, event, len(waits_s))
     follows_failure = state.has_proven_failure()
     for number, stalled_s in waits_s.items():

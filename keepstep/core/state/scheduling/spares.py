@@ -1,7 +1,8 @@
-"""The state of the spares: their replenishment, self-tests and bandwidth measurements."""
+"""The state of the spares: their replenishment, self-tests, bandwidth measurements and early warm-ups."""
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 
 from keepstep.core.state.scheduling.probation import Probations
@@ -10,6 +11,7 @@ from keepstep.core.state.scheduling.probation import Probations
 UNAVAILABLE = "unavailable"
 FIRST_PAUSE_S = 15.0
 MAX_PAUSE_S = 600.0
+DELAY_MEMORY_S = 3600.0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -46,6 +48,46 @@ class BandwidthResults:
         self.slow.pop(node, None)
         self.due_s.pop(node, None)
         self.good.discard(node)
+
+
+@dataclass(slots=True, kw_only=True)
+class EarlyWarmUp:
+    """A spare that runs the setup for the rank of the silent worker `source`."""
+
+    spare: int
+    source: int
+    silent_since_s: float
+    is_ready: bool = False
+
+
+@dataclass(slots=True, kw_only=True)
+class EarlyWarmUps:
+    """The state of `keepstep.core.job.suspicions.early_warm_ups`.
+
+    Attributes:
+        discarded: The spares that they have used up, and for which no worker has started yet.
+        tried: The situation in which spares were last sought.
+    """
+
+    by_rank: dict[int, EarlyWarmUp] = field(default_factory=dict)
+    discarded: int = 0
+    tried: object = None
+    _delay_s: float = 0.0
+    _delayed_until_s: float = -math.inf
+
+    def worker_started(self) -> bool:
+        """Count a new worker, and return whether it stands in for a discarded spare."""
+        stands_in = self.discarded > 0
+        self.discarded -= stands_in
+        return stands_in
+
+    def delay(self, delay_s: float, now_s: float) -> None:
+        """Require that much silence for a while. Each needless warm-up costs a spare, and perhaps its drill."""
+        self._delay_s = max(delay_s, self.delay_s(now_s))
+        self._delayed_until_s = now_s + DELAY_MEMORY_S
+
+    def delay_s(self, now_s: float) -> float:
+        return self._delay_s if now_s < self._delayed_until_s else 0.0
 
 
 @dataclass(slots=True, kw_only=True)

@@ -1,7 +1,7 @@
 """Notices that the script is about to contact a service, before the service can.
 
 Python's sockets are patched here. `sandbox.children` reports the connections of programs, and integrations report those
-of native clients. A live rank has no guard, and a spare lifts its own when it gets a rank.
+of native clients. A live rank has no guard, and a spare lifts its own when the job depends on it.
 """
 
 from __future__ import annotations

@@ -116,11 +116,13 @@ class RankWaiter:
     """A temporary control connection. The agent repeats the assignment on the one that the session opens later.
 
     `on_message` receives the messages that do not concern the wait. `migrating` tells afterwards whether the
-    rank's worker is still running, and `generation` and `welcome` are what the agent has sent.
+    rank's worker is still running, and `is_early` whether it may keep the rank. `generation` and `welcome` are what
+    the agent has sent.
     """
 
     def __init__(self, on_message: Callable[[Any], None] = lambda message: None) -> None:
         self.migrating = False
+        self.is_early = False
         self.generation: Generation | None = None
         self.welcome: Welcome | None = None
         self._on_message = on_message
@@ -190,8 +192,9 @@ class RankWaiter:
                     case Announce(generation=generation) if worker in generation.members:
                         self.generation = generation
                         return generation.rank_of(worker)
-                    case Prepare(rank=rank):
+                    case Prepare(rank=rank, is_early=is_early):
                         self.migrating = True
+                        self.is_early = is_early
                         return rank
                     case AssignGpus() as assigned:
                         self._assigned = assigned

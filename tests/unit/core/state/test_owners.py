@@ -37,6 +37,7 @@ OWNERS = {
     "canceled_rehearsal_steps": ("retries/rehearsal",),
     "stalls": ("suspicions/stalls",),
     "suspicions": ("suspicions",),
+    "early_warm_ups": ("suspicions/early_warm_ups",),
     "outage": ("retries/storage",),
     "observed": ("observe_mode",),
     "waiting": ("waiting",),
