@@ -27,6 +27,7 @@ from benchmarks.support.history_cpu import history_cpu
 from benchmarks.support.recovery_points import recovery_points
 from benchmarks.support.sharded_recovery import sharded_recovery
 from benchmarks.support.stepped_job import KEEPSTEP, TORCHRUN, SteppedJob, stepped_job
+from benchmarks.support.stopped_rank import stopped_rank
 
 SAVE_STEPS = 20
 MAX_STEPS_UNTIL_VERIFIED = 200
@@ -173,6 +174,7 @@ SEPARATE_FIGURES = {
     "trainer_recovery_steps": trainer_recovery,
     "recovery_over_start": recovery_points,
     "sharded_recovery_ratio": sharded_recovery,
+    "stop_over_kill": stopped_rank,
 }
 
 
@@ -199,6 +201,7 @@ def main(options: Options, only: str | None) -> None:
         if not options.quick:
             figures |= commit_cpu(folder) | drill_cpu(folder) | history_cpu(folder)
             figures |= trainer_recovery(folder, quick=False) | recovery_points(folder, quick=False)
+            figures |= stopped_rank(folder, quick=False)
         figures |= sharded_recovery(folder, quick=options.quick)
         if size.late:
             figures |= early_and_late(folder, size)

@@ -63,7 +63,7 @@ def _measure(folder: Path, points: Sequence[str]) -> dict[str, float]:
         print(f"first start: {start_s:.1f} s", flush=True)
         for point, step in steps.items():
             job.advance_to(step - 1)
-            _await_spare(job)
+            await_spare(job)
             job.advance_to(step + 1)
             killed_s = (
                 float(markers[point].read_text().split()[0]) if point in markers else job.killed_s[step]
@@ -81,7 +81,7 @@ def _measure(folder: Path, points: Sequence[str]) -> dict[str, float]:
     }
 
 
-def _await_spare(job: SteppedJob) -> None:
+def await_spare(job: SteppedJob) -> None:
     """Wait until the spare and the prestarted processes have finished their imports."""
     deadline_s = time.monotonic() + SETTLE_TIMEOUT_S
     while not (job.is_quiet() and any(worker["state"] == "warm" for worker in job.status()["workers"])):

@@ -1,4 +1,4 @@
-"""A compiled FSDP2 transformer that reports to support/sharded_recovery.py or recovery_points.py after each step."""
+"""A transformer, by default with compiled FSDP2, that reports to support/stepped_job.py after each step."""
 
 from __future__ import annotations
 
@@ -21,12 +21,15 @@ VOCABULARY, BATCH, TOKENS, HEADS = 512, 4, 128, 4
 CHECKPOINT = "checkpoint"
 
 
-def build_model(width: int, layers: int, backend: str, device: str) -> nn.Module:
-    """Compile and shard each block, and then shard the rest."""
+def build_model(width: int, layers: int, backend: str | None, device: str) -> nn.Module:
+    """Compile and shard each block, and then shard the rest. Without a `backend`, use plain DDP."""
     blocks = [
         nn.TransformerEncoderLayer(width, HEADS, 4 * width, dropout=0.0, batch_first=True, norm_first=True)
         for _ in range(layers)
     ]
+    if backend is None:
+        plain = nn.Sequential(nn.Embedding(VOCABULARY, width), *blocks, nn.Linear(width, VOCABULARY))
+        return nn.parallel.DistributedDataParallel(plain.to(device))
     compiled: list[Any] = [torch.compile(block, backend=backend, fullgraph=True) for block in blocks]
     model = nn.Sequential(nn.Embedding(VOCABULARY, width), *compiled, nn.Linear(width, VOCABULARY))
     mesh = init_device_mesh(device, (dist.get_world_size(),))
@@ -46,7 +49,9 @@ def main() -> None:
     parser.add_argument("address")
     parser.add_argument("--width", type=int, required=True)
     parser.add_argument("--layers", type=int, required=True)
-    parser.add_argument("--backend", required=True, help="of torch.compile")
+    layout = parser.add_mutually_exclusive_group(required=True)
+    layout.add_argument("--backend", help="of torch.compile")
+    layout.add_argument("--ddp", action="store_true", help="neither compile nor shard the model")
     parser.add_argument("--save-step", type=int, help="write a checkpoint after this step")
     parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu")
     parser.add_argument("--setup", type=float, default=0.0, help="seconds that stand for loading a model")
