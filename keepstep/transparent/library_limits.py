@@ -54,7 +54,6 @@ TENSOR_PARALLEL_OVERLAP = LibrarySwitches({"megatron.core": "In Megatron, omit -
 NO_SWITCHES = LibrarySwitches({})
 
 _unprotected: list[str] = []
-_unverified_restores: list[str] = []
 _verification_checks: list[Callable[[], str | None]] = []
 
 
@@ -66,16 +65,6 @@ def mark_unprotected(reason: str) -> None:
 
 def why_unprotected() -> str | None:
     return next(iter(_unprotected), None)
-
-
-def mark_restores_unverified(reason: str) -> None:
-    """Label the incident unverified if this process restores a rank. The census still passes, as nothing is amiss."""
-    if not _unverified_restores:
-        _unverified_restores.append(reason)
-
-
-def why_restore_is_unverified() -> str | None:
-    return next(iter(_unverified_restores), None)
 
 
 def add_verification_check(check: Callable[[], str | None]) -> None:

@@ -51,7 +51,7 @@ class RecoveryVerifier:
             ]
         reasons = (
             assumptions.unverified,
-            library_limits.why_restore_is_unverified(),
+            library_limits.why_unverified(),
             list_reasons(differences.unverified, MAX_LISTED),
         )
         unverified = "; ".join(filter(None, reasons))

@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import re
 import sys
 from array import array
 from collections import Counter, deque
-from collections.abc import Callable, Hashable, Sequence, Set
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence, Set
 from itertools import chain
 from types import FrameType
 from typing import Any
 
-from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.problems import InexactRestoreError, Problem, RestoreError
 from keepstep.transparent.process import clocks, cpython
 from keepstep.transparent.process.collector import collector_paused
 from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.snapshot.adopted import read_adopted, write_adopted
+from keepstep.transparent.snapshot.assumptions import Assumptions, UncheckedData, assumptions_of
 from keepstep.transparent.snapshot.attribution import WalkAttribution
 from keepstep.transparent.snapshot.builder import Builder, Matching, adoptions
 from keepstep.transparent.snapshot.images.comparison import ADOPTED, compare, paths, routes
@@ -58,62 +56,8 @@ _MAX_WALKS = 8  # of one capture, which walks again after it has worked around a
 _MAX_REPORTED = 8
 _MAX_UNSTORED = 16  # a replacement runs one more segment for each
 _CAPTURES_IN_DOUBT = 3  # a recovery may restore a snapshot that is this many captures old
-_STEADY_CAPTURES = 3  # that must assume the same data constant before its name is looked up
 _NOT_COVERED = (None, "named", "local", "problem")
-_MAX_SEPARATE_TENSORS = 8
 _MIN_HISTORY_TENSORS = 1024
-_INNER_PART = re.compile(r"(?<=\w)(\[|\._|<).*")
-_DATA = (
-    "{names} could not be checked in full at every step, so a recent change on this rank may be lost. "
-    "Keep constant data in tensors or read-only arrays"
-)
-_HISTORIES = (
-    "the old entries of {names} were too many to check at every step, and are assumed unchanged since their last "
-    "check. That holds if the script only appends"
-)
-
-
-@dataclass(frozen=True, slots=True)
-class Assumptions:
-    """What a restore has taken on trust.
-
-    Attributes:
-        constant: The paths of the variables that were assumed constant, the least certain first.
-        unverified: Why the restore is not known to be exact, or "". A tensor is no such reason, because its version
-            counter shows every write that PyTorch's own checks would see, and nor is a read-only array.
-    """
-
-    constant: tuple[str, ...] = ()
-    unverified: str = ""
-
-
-def assumptions_of(image: Image, is_assumed: Callable[[Any], bool], compiler_reason: str) -> Assumptions:
-    """Return the assumptions of `image`. `is_assumed` gets the description of a storage."""
-    table = image.table
-    storages = {key for key, node in table.items() if node.kind == "storage" and is_assumed(node.meta)}
-    unguarded, guarded = set(image.header.unchecked) & table.keys(), set[int]()
-    for key, node in table.items():
-        if node.kind == "array":
-            form, _, _, is_writeable, details = node.meta
-            if is_assumed(details) if form == "stored" else form == "tensor" and storages & {*links(node)}:
-                (unguarded if is_writeable else guarded).add(key)
-        elif node.kind == "tensor" and not storages.isdisjoint(links(node)):
-            guarded.add(key)
-    found = paths(image.header.root, table.__getitem__, unguarded | guarded)
-    appended = {key for key in unguarded if table[key].kind == "history"}
-    first, histories, second = (
-        sorted({found[key] for key in keys if key in found})
-        for keys in (unguarded - appended, appended, guarded)
-    )
-    if len(second) > _MAX_SEPARATE_TENSORS:  # such as the weights of a frozen model
-        second = sorted({_INNER_PART.sub("", path) for path in second})
-    reasons = [
-        _DATA.format(names=list_names(first)) if first else "",
-        _HISTORIES.format(names=list_names(histories)) if histories else "",
-        compiler_reason,
-    ]
-    old_entries = [f"the old entries of {path}" for path in histories]
-    return Assumptions((*first, *old_entries, *second), "; ".join(filter(None, reasons)))
 
 
 class Heap:
@@ -141,8 +85,7 @@ class Heap:
         self._object_omissions: tuple[str, ...] = ()
         self._omission_reasons: set[str] = set()
         self._unchecked_containers: tuple[int, ...] = ()  # as of the last walk
-        self._unchecked: tuple[tuple[int, ...], tuple[Hashable, ...]] = ((), ())  # containers and arrays
-        self._unchecked_since, self._unchecked_reason = 0, ""
+        self._unchecked = UncheckedData()
         self._storages, self._isolated = storages, isolated
         self._walker = HeapWalker(storages, isolated=isolated)
         self._stack, self._modules, self._process = Stack(), UserModules(), ProcessState()
@@ -218,13 +161,13 @@ class Heap:
         return self._image
 
     def why_unverified(self) -> str | None:
-        """Return why a restore of the last capture would not be known to be exact, or None. Call once per capture."""
-        walker, arrays = self._walker, self._storages.assumed_arrays()
-        if (unchecked := (self._unchecked_containers, arrays)) != self._unchecked:
-            self._unchecked, self._unchecked_since, self._unchecked_reason = unchecked, walker.number, ""
-        elif any(unchecked) and walker.number == self._unchecked_since + _STEADY_CAPTURES:
-            self._unchecked_reason = assumptions_of(self.image(), arrays.__contains__, "").unverified
-        return "; ".join(filter(None, (*self._omissions, self._unchecked_reason))) or None
+        """Return why a restore of the last capture would not be known to be exact, or None."""
+        arrays = self._storages.assumed_arrays()
+        unchecked = self._unchecked.why_unverified(
+            self._walker, self._unchecked_containers, arrays, self.image
+        )
+        reasons = (*self._omissions, unchecked, self._process.compiler.why_unverified())
+        return "; ".join(filter(None, reasons)) or None
 
     def growing_history(self) -> tuple[str, int] | None:
         """After a capture: return where tensors have piled up, and their number. It is reported whenever it doubles."""

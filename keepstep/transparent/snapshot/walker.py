@@ -22,6 +22,7 @@ from typing import Any
 from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.images.nodes import HeapNode, split_children
 from keepstep.transparent.snapshot.images.pages import NodePages, pack, pack_all, unpack
+from keepstep.transparent.snapshot.kinds.arrays import is_writeable_storage_view
 from keepstep.transparent.snapshot.kinds.base import (
     UNREAD,
     CaptureContext,
@@ -119,6 +120,7 @@ class HeapWalker:
         omissions: What a restore would lose, for each object that is captured only in part.
         uncopyable_held: Why an entry of `HeapNode.held` is left out, by the names of the node and of the entry.
         native: The name of each object that a restore cannot build.
+        writeable_arrays: The keys of the arrays that can write to a storage. The values are unused.
         data_pages: The pages of bulk data that each node needs.
         known: Addresses that are not entered, because another walker has them.
         added: The addresses that have entered the table, or got another name, since this set was last cleared.
@@ -137,6 +139,7 @@ class HeapWalker:
         self.omissions: dict[int, str] = {}
         self.uncopyable_held: dict[tuple[str, str], str] = {}
         self.native: dict[int, str] = {}
+        self.writeable_arrays: dict[int, None] = {}
         self.data_pages: dict[int, tuple[bytes, ...]] = {}
         self.known: Collection[int] = ()
         self.added: set[int] = set()
@@ -381,6 +384,10 @@ class HeapWalker:
             self.native[key] = description.name
         else:
             self.native.pop(key, None)
+        if description.kind == "array" and is_writeable_storage_view(description.meta):
+            self.writeable_arrays[key] = None
+        elif self.writeable_arrays:
+            self.writeable_arrays.pop(key, None)
         if description.pages:
             self.data_pages[key] = description.pages
         else:
@@ -433,6 +440,7 @@ class HeapWalker:
             self.problems,
             self.omissions,
             self.native,
+            self.writeable_arrays,
             self.data_pages,
             self.capture.class_dicts,
             self.capture.array_tensors,

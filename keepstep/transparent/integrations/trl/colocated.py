@@ -23,7 +23,7 @@ ROLLOUTS_MAY_DIFFER = (
     "the ranks sample from vLLM engines of their own. A recovery loses no step, but a new engine may sample other "
     "rollouts, so recoveries are labelled unverified"
 )
-NEW_ENGINE = "it has a new vLLM engine, which may sample other rollouts"
+NEW_ENGINE = "a replacement has a new vLLM engine, which may sample other rollouts"
 
 _OR_SERVER = 'or generate on a server with vllm_mode="server".'
 TENSOR_PARALLEL = (
@@ -92,7 +92,7 @@ class ColocatedEngines(ExternalResource):
         self._engines[generation.llm] = _EngineState(
             generation=weakref.ref(generation), loaded_step=recorder.live_step
         )
-        library_limits.mark_restores_unverified(NEW_ENGINE)
+        library_limits.add_verification_check(lambda: NEW_ENGINE)
         # A replacement that builds the engine in the step that it repeats has reported its restore already.
         takeovers.report_unrepeatable(NEW_ENGINE)
         notices.add(ROLLOUTS_MAY_DIFFER)

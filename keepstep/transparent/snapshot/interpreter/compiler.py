@@ -38,6 +38,8 @@ class _Function:
         initial: The graphs that it had at the first capture.
         graph: The graph that was used last.
         is_steady: Whether a graph of the same kind was used in the step before.
+        is_dynamic: Whether `sizes` has a dynamic one.
+        is_in_warm_up: Whether it was compiled before the first capture, so that a warm-up compiles it too.
     """
 
     code: CodeType | None
@@ -47,6 +49,21 @@ class _Function:
     initial: set[str]
     graph: str = _LATEST
     is_steady: bool = True
+    is_dynamic: bool = False
+    is_in_warm_up: bool = False
+
+    def may_round_differently(self, key: FunctionKey) -> bool:
+        """Return whether a replacement that takes on these sizes may get another graph than the one in use."""
+        if not self.is_dynamic:
+            return False
+        if _is_closure(key) and not self.is_in_warm_up:
+            return True
+        if not self.is_steady or self.graph == _OTHER:
+            return True
+        # The first sizes that a dynamic graph is compiled for decide how it splits its work among threads.
+        torch = sys.modules["torch"]
+        is_serial = torch.get_num_threads() == 1 and not torch.cuda.is_initialized()
+        return self.graph == _LATEST and not is_serial
 
 
 def count_compilations() -> int:
@@ -87,6 +104,16 @@ class CompilerState:
         uses = [(function.graph, function.is_steady) for function in self._changed.values()]
         return self._sizes, pack(uses)
 
+    def why_unverified(self) -> str | None:
+        """Return what `unverified` would be after a restore of the last capture, or None."""
+        if not self._is_readable:
+            return _UNKNOWN
+        if not self._changed:
+            return None
+        return _reason(
+            [key for key, function in self._changed.items() if function.may_round_differently(key)]
+        )
+
     def _update(self, *, is_first: bool) -> None:
         codes = _compiled_codes()
         for key, state in _states().items():
@@ -97,6 +124,7 @@ class CompilerState:
             new, function.known = graphs - function.known, graphs
             if is_first:
                 function.initial = graphs
+                function.is_in_warm_up = True
             elif sizes != function.sizes:
                 function.latest = set(sorted(new, key=lambda name: (len(name), name))[-1:])
                 function.graph = _OTHER if function.sizes else _LATEST
@@ -104,6 +132,7 @@ class CompilerState:
             else:
                 function.latest |= new
             function.sizes = sizes
+            function.is_dynamic = _has_dynamic(sizes)
         self._encode_sizes()
 
     def _encode_sizes(self) -> None:
@@ -116,40 +145,53 @@ class CompilerState:
             return
         uncertain = []
         for (key, sizes), (graph, is_steady) in zip(*map(unpack, captured), strict=True):
-            if not self._restore_function(key, sizes, graph, is_steady=is_steady):
-                uncertain.append(key[0])
+            function = self._functions.setdefault(key, _Function(None, (), set(), set(), set()))
+            self._changed[key] = function
+            if function.sizes != sizes:
+                function.is_dynamic = _has_dynamic(sizes)
+                function.graph = graph
+                function.is_steady = is_steady
+                _restore_sizes(key, function, sizes)
+                if function.may_round_differently(key):
+                    uncertain.append(key)
         self._encode_sizes()
-        if uncertain:
-            self.unverified = (
-                f"torch.compile had compiled {', '.join(dict.fromkeys(uncertain))} again for other input sizes, and "
-                "the replacement's graph may round differently. Keep the sizes equal, or pass dynamic=True"
-            )
+        self.unverified = _reason(uncertain) or ""
 
-    def _restore_function(
-        self, key: FunctionKey, sizes: tuple[Any, ...], graph: str, *, is_steady: bool
-    ) -> bool:
-        """Return whether the function is known to be compiled as it was in the captured process."""
-        own = self._functions.setdefault(key, _Function(None, (), set(), set(), set()))
-        self._changed[key] = own
-        if own.sizes == sizes:
-            return True
-        pgo, (name, line, file_hash, position) = load("torch._dynamo.pgo"), key
-        is_dynamic = repr(_DYNAMIC) in repr(sizes)
-        if (state := _states().get(key)) is None:
-            if position != _NO_CLOSURE:  # the compiler's key for a closure differs between processes
-                return not is_dynamic
-            state = pgo.get_code_state()[pgo.CodeId("", line, name, file_hash)]
-        state.automatic_dynamic.update({source: _decode_entry(fields) for source, fields in sizes})
-        own.sizes, own.latest, own.graph, own.is_steady = sizes, set(), graph, is_steady
-        if graph != _INITIAL and own.code is not None:
-            load("torch._C._dynamo.eval_frame", "reset_code")(own.code)
-            own.known, own.initial = set(), set()
-        if not is_dynamic or (graph == _INITIAL and is_steady):
-            return True
-        # The first sizes that a dynamic graph is compiled for decide how it splits its work among threads.
-        torch = sys.modules["torch"]
-        is_serial = torch.get_num_threads() == 1 and not torch.cuda.is_initialized()
-        return graph == _LATEST and is_steady and is_serial
+
+def _restore_sizes(key: FunctionKey, function: _Function, sizes: tuple[Any, ...]) -> None:
+    """Tell the compiler what the captured process had seen, and discard the graphs that it had stopped using."""
+    if (state := _states().get(key)) is None:
+        if _is_closure(key):  # the compiler's key for a closure differs between processes
+            return
+        pgo = load("torch._dynamo.pgo")
+        name, line, file_hash, _ = key
+        state = pgo.get_code_state()[pgo.CodeId("", line, name, file_hash)]
+    state.automatic_dynamic.update({source: _decode_entry(fields) for source, fields in sizes})
+    function.sizes = sizes
+    function.latest = set()
+    if function.graph != _INITIAL and function.code is not None:
+        load("torch._C._dynamo.eval_frame", "reset_code")(function.code)
+        function.known = set()
+        function.initial = set()
+
+
+def _is_closure(key: FunctionKey) -> bool:
+    _, _, _, position = key
+    return position != _NO_CLOSURE
+
+
+def _has_dynamic(sizes: tuple[Any, ...]) -> bool:
+    return repr(_DYNAMIC) in repr(sizes)
+
+
+def _reason(uncertain: list[FunctionKey]) -> str | None:
+    if not uncertain:
+        return None
+    names = ", ".join(dict.fromkeys(name for name, *_ in uncertain))
+    return (
+        f"torch.compile had compiled {names} again for other input sizes, and "
+        "the replacement's graph may round differently. Keep the sizes equal, or pass dynamic=True"
+    )
 
 
 def rename_functions(
@@ -159,7 +201,7 @@ def rename_functions(
     functions, is_complete = [], True
     for key, sizes in unpack(captured[0]) if captured[0] else ():
         place = new_place(*key[:3])
-        is_complete &= place is not None or repr(_DYNAMIC) not in repr(sizes)
+        is_complete &= place is not None or not _has_dynamic(sizes)
         functions.append((key if place is None else (*place, key[3]), sizes))
     return (pack(functions), captured[1]) if functions else captured, is_complete
 

@@ -77,6 +77,12 @@ def _numpy() -> Any:
     return load("numpy")
 
 
+def is_writeable_storage_view(meta: tuple[Any, ...]) -> bool:
+    """Return whether the array that `meta` describes can write to a storage, which then moves no version counter."""
+    form, _, _, is_writeable, _ = meta
+    return form in ("stored", "tensor") and bool(is_writeable)
+
+
 class Arrays(ObjectKind):
     """An array. `meta` is (form, shape, strides, whether it is writeable, details of the form).
 

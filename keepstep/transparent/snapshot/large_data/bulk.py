@@ -12,6 +12,7 @@ import gc
 import sys
 import time
 from array import array
+from collections import deque
 from collections.abc import Iterator, Set
 from dataclasses import dataclass, replace
 from types import BuiltinMethodType
@@ -39,7 +40,13 @@ _MAX_FLAT_DEPTH = 4
 _SAMPLE_ITEMS = 32
 #: A new pool is checked whole by this many captures.
 FULL_CHECKS = 2
-_CHECK_S, _CHECK_SHARE = 0.001, 0.01  # for whole checks: per capture, plus a share of the time since the last
+# The allowance for whole checks: a time per capture, plus a share of the step's time.
+_CHECK_S = 0.001
+_CHECK_SHARE = 0.01
+# Unchecked data makes the job unverified, so the allowance must not follow the noise of the step time. A short step
+# counts as a usual one, and a job whose data was all checked may exceed the allowance a little before that ends.
+_USUAL_STEPS = 16
+_HYSTERESIS = 1.25
 # In place of `_CHECK_S`. Histories have their own allowance, which pools cannot use up.
 _HISTORY_CHECK_S = 0.00025
 _ROTATION_BYTES_PER_CAPTURE = 32 << 10
@@ -115,6 +122,8 @@ class Bulk:
         self._rotation: Iterator[tuple[ItemPool, int]] = iter(())
         self._credit_bytes = 0
         self._checked_s = time.perf_counter()
+        self._steps_s: deque[float] = deque(maxlen=_USUAL_STEPS)
+        self._was_all_checked = True
 
     def _encode(self, pool: ItemPool, previous: ItemPool | None = None) -> ItemPool:
         pool.encode(_MAX_STORED_SETUP_BYTES if self.in_setup else _MAX_STORED_BYTES, previous)
@@ -220,7 +229,7 @@ class Bulk:
 
     def check_some(self) -> list[int]:
         """Check whole what the step's time allows, and a part of the rest. Returns the containers that changed late."""
-        share_s = _CHECK_SHARE * (time.perf_counter() - self._checked_s)
+        share_s = _CHECK_SHARE * self._step_s() * (_HYSTERESIS if self._was_all_checked else 1.0)
         late = self.histories.check_some(_HISTORY_CHECK_S + share_s)
         allowance_s = _CHECK_S + share_s
         rest: list[ItemPool] = []
@@ -233,8 +242,15 @@ class Bulk:
                 pool.is_checked = False
                 rest.append(pool)
         late += self._check_in_rotation(rest)
+        self._was_all_checked = not rest and not self.histories.unchecked()
         self._checked_s = time.perf_counter()
         return late
+
+    def _step_s(self) -> float:
+        """Return the time since the last checks, or the median of such times if that is longer."""
+        elapsed_s = time.perf_counter() - self._checked_s
+        self._steps_s.append(elapsed_s)
+        return max(elapsed_s, sorted(self._steps_s)[(len(self._steps_s) - 1) // 2])
 
     def _check(self, pool: ItemPool) -> list[int]:
         """Check a pool whole. Returns its containers if the last snapshot may lack a change in them."""

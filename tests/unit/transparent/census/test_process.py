@@ -96,11 +96,13 @@ def test_each_function_continues_with_the_graph_that_the_lost_rank_used(tmp_path
             just_changed(torch.zeros(7 if step == 5 else 48))
             commit()
         functions = short_batch, evaluated, only_evaluated
-        report(([int(function(torch.zeros(48))[0]) for function in functions], heap.assumptions.unverified))
+        reason = heap.assumptions.unverified or heap.why_unverified()
+        report(([int(function(torch.zeros(48))[0]) for function in functions], reason))
         """,
     )
     assert restored[0] == original[0] == [1, 0, 1]
     assert restored[1].startswith("torch.compile had compiled just_changed again")
+    assert original[1] == restored[1], "the status must give the incident's reason beforehand"
 
 
 def test_decimal_context_that_an_asyncio_task_holds_does_not_fail_a_drill():

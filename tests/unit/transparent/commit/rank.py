@@ -133,7 +133,6 @@ class Rank:
         monkeypatch.setattr(unprotected, "remove_hooks", parts.remove_hooks)
         # These depend on the libraries that other tests have loaded.
         monkeypatch.setattr(library_limits, "why_unverified", lambda: None)
-        monkeypatch.setattr(library_limits, "why_restore_is_unverified", lambda: None)
 
     def _capture(self, point, step, device_wait) -> Captured:
         device_wait.finish_within_capture()

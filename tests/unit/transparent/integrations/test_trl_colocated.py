@@ -62,7 +62,7 @@ def rank(monkeypatch):
     recorder = samples.SampleRecorder(rank, rank.log, SimpleNamespace(tap=None), rank.results)
     monkeypatch.setattr(samples, "recorder", recorder)
     monkeypatch.setattr(library_limits, "_unprotected", [])
-    monkeypatch.setattr(library_limits, "_unverified_restores", [])
+    monkeypatch.setattr(library_limits, "_verification_checks", [])
     monkeypatch.setattr(notices, "_notices", [])
     patches = Patches(on_error=lambda error: pytest.fail(repr(error)))
     colocated.ColocatedEngines()._install(SimpleNamespace(VLLMGeneration=Generation, LLM=Engine), patches)
@@ -106,7 +106,7 @@ def test_engine_with_each_steps_weights_is_protected_but_unverified(rank):
         generation.generate([1])
         generation.generate([2])
     assert library_limits.why_unprotected() is None
-    assert library_limits.why_restore_is_unverified() == colocated.NEW_ENGINE
+    assert library_limits.why_unverified() == colocated.NEW_ENGINE
 
 
 @pytest.mark.parametrize(

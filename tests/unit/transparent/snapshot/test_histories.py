@@ -12,7 +12,7 @@ import torch
 from keepstep.transparent.drill.observable import observable_differences
 from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot import Heap
-from keepstep.transparent.snapshot.heap import assumptions_of
+from keepstep.transparent.snapshot.assumptions import assumptions_of
 from keepstep.transparent.snapshot.large_data import bulk, histories
 from keepstep.transparent.snapshot.walker import HeapWalker
 from tests.support.work import work_done
