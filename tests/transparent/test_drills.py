@@ -22,6 +22,7 @@ JOBS = [
     JobDescription("environment_copy.py"),
     JobDescription("epochs.py", ["--workers", "2"]),
     JobDescription("gan.py"),
+    JobDescription("garbage.py", environment={"MPLBACKEND": "Agg"}),
     JobDescription("hf_trainer.py", ["--peft", "--workers"], preload=LIBRARIES),
     JobDescription("late_preparation.py"),
     JobDescription("late_settings.py", options=MIRROR),

@@ -32,6 +32,7 @@ from keepstep.transparent.drill.recording import Player
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.process import compiler_loading
+from keepstep.transparent.process.collector import collect_before_comparison
 from keepstep.transparent.records import CommitState, RecordCodec
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import Difference, Heap, decode
@@ -160,8 +161,11 @@ class DrillRunner(StateSource):
             assert self._player is not None
             self._step += 1
             self._script.collectives.await_tasks()
+            is_last = self._step == self._case.last.state.step
+            if is_last:
+                collect_before_comparison()
             captured = self._script.capture(point, self._step)
-            if self._step == self._case.last.state.step:
+            if is_last:
                 with self.handling_errors(as_replacement=False):
                     self._player.check_exhausted()
                     self._compare(captured.state)

@@ -22,6 +22,7 @@ from keepstep.transparent.drill.prediction import SEGMENT_COUNT, RecentSteps, Re
 from keepstep.transparent.drill.recording import CollectiveRecorder, DrilledCollective
 from keepstep.transparent.drill.segment_timer import SegmentTimer
 from keepstep.transparent.drill.stall import StallClock, StallLimitError
+from keepstep.transparent.process.collector import collect_before_comparison
 from keepstep.transparent.records import CommitRecord, RecordCodec, WarmupRoute
 from keepstep.transparent.snapshot.images.nodes import SCOPES
 from keepstep.transparent.tensors.restoring.rebuild import exceeds_replica, is_mirrored, left_to_peers
@@ -122,6 +123,12 @@ class _TappedSteps:
     awaited_kind: int | None = None
     segment_kinds: set[int] = field(default_factory=set)
 
+    def is_compared_at(self, step: int) -> bool:
+        """Return whether the drill will compare its own snapshot with that of commit point `step`."""
+        return (
+            isinstance(self.tap, CollectiveRecorder) and self.awaited_kind is None and step == self.last_step
+        )
+
 
 class DrillSource:
     """Serves drills. Use it on the training thread. No method raises."""
@@ -199,6 +206,9 @@ class DrillSource:
             if tapped.awaited_kind is not None and are_alike(kind, tapped.awaited_kind):
                 tapped.awaited_kind = None
                 tapped.last_step = step + SEGMENT_COUNT - 1
+        if tapped is not None and tapped.is_compared_at(step):
+            with tapped.drill.clock.running():
+                collect_before_comparison()
 
     def committed(self, record: CommitRecord | None) -> None:
         """Call when the commit barrier was passed. `record` is None if the commit point has none."""

@@ -1,4 +1,4 @@
-"""Pauses Python's garbage collector while objects are being inspected."""
+"""Keeps Python's garbage collector from disturbing snapshots and their comparison."""
 
 from __future__ import annotations
 
@@ -17,3 +17,13 @@ def collector_paused() -> Iterator[None]:
     finally:
         if was_enabled:
             gc.enable()
+
+
+def collect_before_comparison() -> None:
+    """Free all garbage, so that the next snapshot does not depend on when the collector last ran.
+
+    Weak references still lead to garbage, and its finalizers have yet to update their registries. A script that has
+    turned the collector off decides by itself when that happens, and does so alike in every process.
+    """
+    if gc.isenabled() and gc.get_threshold()[0]:
+        gc.collect()
