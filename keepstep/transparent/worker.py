@@ -31,11 +31,11 @@ from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
 from keepstep.transparent.process import compiler_loading, gpu_choice, script_environment
 from keepstep.transparent.records import CommitRecord, RecordCodec, RecordStore
 from keepstep.transparent.restarting.service import restart_evidence
+from keepstep.transparent.sandbox import early_warm_up
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import Heap
-from keepstep.transparent.startup import early_warm_up
 from keepstep.transparent.takeover.migration import TransparentMigrationSource
 from keepstep.transparent.takeover.recovery import RecoveryThread
 from keepstep.transparent.takeover.replacement import Replacement

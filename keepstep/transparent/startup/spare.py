@@ -22,13 +22,14 @@ from keepstep.exit_codes import EXIT_OUTDATED, EXIT_RANK_READ, EXIT_SANDBOX_REMO
 from keepstep.patching.patches import Patches
 from keepstep.transparent import sandbox
 from keepstep.transparent.checkpointing import start as checkpoint_start
+from keepstep.transparent.drill import room
 from keepstep.transparent.drill.launcher import DrillLauncher
+from keepstep.transparent.sandbox import early_warm_up
 from keepstep.transparent.sandbox.inputs.differences import why_outdated
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.inputs.watch import SpareInputs
 from keepstep.transparent.sandbox.network import guard
 from keepstep.transparent.sandbox.network.ports import PrivatePorts
-from keepstep.transparent.startup import early_warm_up
 from keepstep.transparent.startup.preparation import IdlePreparation
 from keepstep.wire.memory import background
 from keepstep.worker.process import local_rank, output
@@ -100,7 +101,7 @@ class _Spare:
         if self._waiter.is_early:
             if not self._ran_ahead:
                 guard.install(self._before_contact, sandbox.scratch_directory(), is_drill=False)
-            early_warm_up.begin()
+            early_warm_up.begin(lambda: room.reason_to_stop("the spare's node"))
         else:
             guard.lift()
             if self._waiter.migrating:

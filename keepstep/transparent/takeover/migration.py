@@ -16,8 +16,8 @@ from keepstep.core.types import Generation
 from keepstep.core.worker.events import PlanDue
 from keepstep.core.worker.takeover import after_assignment
 from keepstep.transparent.external import takeovers
+from keepstep.transparent.sandbox import early_warm_up
 from keepstep.transparent.session import TransparentSession
-from keepstep.transparent.startup import early_warm_up
 from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.process import priority
 from keepstep.worker.session.recovery.recovery_steps import all_sources_ready

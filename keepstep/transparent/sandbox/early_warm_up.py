@@ -12,10 +12,10 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Callable
 
 from keepstep.exit_codes import EXIT_WARM_UP_STOPPED
 from keepstep.inputs.host_memory import read_host_memory
-from keepstep.transparent.drill import room
 from keepstep.transparent.sandbox.network import guard
 from keepstep.transparent.sandbox.originals import files
 from keepstep.wire.memory.background import ThreadSetting, change_threads
@@ -40,7 +40,7 @@ _is_running = False
 _usual_oom_score: bytes | None = None
 
 
-def begin() -> None:
+def begin(why_memory_is_short: Callable[[], str | None]) -> None:
     """Call when a spare learns the rank that it is to warm up for. The network guard must be installed."""
     global _is_running, _usual_oom_score
     _is_running = True
@@ -50,7 +50,8 @@ def begin() -> None:
         _usual_oom_score = None
     else:
         change_threads(os.getpid(), _OOM_SCORE, [_usual_oom_score], _FIRST_TO_BE_KILLED)
-    _thread.start_new_thread(_watch_memory, ())  # the script must not find it among its threads
+    # The script must not find this thread among its own.
+    _thread.start_new_thread(_watch_memory, (why_memory_is_short,))
 
 
 def end() -> None:
@@ -75,9 +76,9 @@ def stop(reason: str) -> None:
                 os._exit(EXIT_WARM_UP_STOPPED)
 
 
-def _watch_memory() -> None:
+def _watch_memory(why_memory_is_short: Callable[[], str | None]) -> None:
     while _is_running:
-        if reason := room.reason_to_stop("the spare's node"):
+        if reason := why_memory_is_short():
             stop(reason)
         # Twice as often as the agent, which would delete a mirror.
         time.sleep(min(_POLL_S, read_host_memory().check_interval_s / 2))

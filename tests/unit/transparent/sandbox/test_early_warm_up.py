@@ -9,10 +9,9 @@ from keepstep.exit_codes import EXIT_WARM_UP_STOPPED
 
 PROGRAM = """
 import time
-from keepstep.transparent.startup import early_warm_up
+from keepstep.transparent.sandbox import early_warm_up
 shortage = None
-early_warm_up.room.reason_to_stop = lambda node: shortage
-early_warm_up.begin()
+early_warm_up.begin(lambda: shortage)
 time.sleep(0.2)
 print("running", flush=True)
 {assignment}
