@@ -1,4 +1,4 @@
-"""Format sizes, counts and rank lists for messages."""
+"""Format sizes, times, counts and rank lists for messages."""
 
 from __future__ import annotations
 
@@ -14,6 +14,16 @@ def size(count: int) -> str:
     while value >= 999.5 and unit < len(_UNITS) - 1:
         value, unit = value / 1000, unit + 1
     return f"{count} B" if unit == 0 else f"{value:.3g} {_UNITS[unit]}"
+
+
+def span(seconds: float) -> str:
+    """Format an elapsed time, such as "12 s", "3 min", "2 h 5 min" or "4 days"."""
+    minutes = int(seconds // 60)
+    if minutes < 1:
+        return f"{max(0, int(seconds))} s"
+    if minutes < 60:
+        return f"{minutes} min"
+    return f"{minutes // 60} h {minutes % 60} min" if minutes < 48 * 60 else f"{minutes // 1440} days"
 
 
 def counted(count: int, noun: str) -> str:

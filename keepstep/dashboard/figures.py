@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from keepstep.client.views.incident import format_incident, format_outcome, span
+from keepstep.client.views.incident import format_incident, format_outcome
 from keepstep.client.views.status import overhead_causes, shown_state
 from keepstep.core.overhead import format_overhead, with_added_time
 from keepstep.core.state.launch import TRANSPARENT
-from keepstep.core.text import counted
+from keepstep.core.text import counted, span
 from keepstep.dashboard.charts import HEIGHT, WIDTH, charts
 from keepstep.dashboard.stats import RunStats, is_starting
 from keepstep.ledger.incidents import labeled_phases

@@ -91,6 +91,7 @@ class CommitRecord:
         identity: The script's encoded identity, if the record may be saved after the rank has died.
         segment_history: The rank's encoded `SegmentHistory`.
         outputs: The pages of the rank's `CommittedOutput`, if it has lately written to shared storage.
+        rereading_s: About how long a restore would read data again.
     """
 
     state: CommitState
@@ -99,6 +100,7 @@ class CommitRecord:
     identity: bytes = b""
     segment_history: str = ""
     outputs: tuple[bytes, ...] = ()
+    rereading_s: float = 0.0
 
 
 class RecordCodec:
@@ -131,6 +133,7 @@ class RecordCodec:
             "held_files": pages.add(route.held_files),
             "sites": route.sites,
             "segment_history": record.segment_history,
+            "rereading_s": round(record.rereading_s, 1),
             "native_by_name": route.native,
             "first_heaps": {site: pages.add_all(heap) for site, heap in route.first_heaps.items()},
             **({"identity": pages.add(record.identity)} if record.identity else {}),
@@ -221,6 +224,7 @@ class RecordCodec:
             identity,
             contents.get("segment_history", ""),
             tuple(pages[number] for number in contents.get("outputs", ())),
+            rereading_s=contents.get("rereading_s", 0.0),
         )
 
     def _journal(self, data: bytes, at: int) -> tuple[bytes, ...]:

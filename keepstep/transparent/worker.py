@@ -26,6 +26,7 @@ from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.collectives.store import default_store
 from keepstep.transparent.commit.coordinator import CommitCoordinator
 from keepstep.transparent.drill.source import DrillSource
+from keepstep.transparent.loaders import rereading
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
 from keepstep.transparent.process import compiler_loading, gpu_choice, script_environment
@@ -77,6 +78,9 @@ class TransparentWorker:
         self._rank = self._choose_rank(generation)
         set_rank_environment(self._rank)
         restart_evidence.send = session.link.send
+        rereading.report_to(
+            session.link.send, worker=session.worker, rank=self._rank, world_size=session.world_size
+        )
 
         tensors = TensorState(session)
         collectives = Collectives(session, tensors.peers.shards)

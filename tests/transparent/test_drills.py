@@ -97,6 +97,7 @@ NOT_DRILLED_HERE = {
     "rank_changes.py": "drilled in test_rank_changes.py",
     "reads_shards.py": "loses its data on purpose",
     "representations.py": "drilled in test_verification.py",
+    "rereading.py": "paced by files, for test_rereading.py",
     "scoreboard.py": "a module",
     "services.py": "drilled in test_services.py",
     "shared_memory.py": "drilled in test_shared_memory.py",

@@ -21,7 +21,7 @@ from keepstep.core.state.incident import (
     loss_is_upper_bound,
 )
 from keepstep.core.state.launch import STEPS_UNKNOWN
-from keepstep.core.text import counted, size
+from keepstep.core.text import counted, size, span
 from keepstep.escaping import for_terminal
 from keepstep.ledger.incidents import labeled_phases, resumed_inexactly
 
@@ -90,16 +90,6 @@ def _bound(incident: Mapping[str, Any]) -> str:
         if incident.get("steps_lost") and loss_is_upper_bound(incident.get("evidence") or {})
         else ""
     )
-
-
-def span(seconds: float) -> str:
-    """Format an elapsed time, such as "12 s", "3 min", "2 h 5 min" or "4 days"."""
-    minutes = int(seconds // 60)
-    if minutes < 1:
-        return f"{max(0, int(seconds))} s"
-    if minutes < 60:
-        return f"{minutes} min"
-    return f"{minutes // 60} h {minutes % 60} min" if minutes < 48 * 60 else f"{minutes // 1440} days"
 
 
 def format_incident(incident: Mapping[str, Any], redact: Callable[[str], str] = str) -> str:

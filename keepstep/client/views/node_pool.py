@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from keepstep.client.views.incident import span
+from keepstep.core.text import span
 
 MAX_LINES = 16
 

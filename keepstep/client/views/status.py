@@ -9,9 +9,10 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from keepstep.client.queues import ENDED, REQUEUED
-from keepstep.client.views.incident import format_outcome, span
+from keepstep.client.views.incident import format_outcome
 from keepstep.client.views.node_pool import node_request_lines, restricted_node_lines
 from keepstep.core.directories import problem_line
+from keepstep.core.job.rereading import describe_needed, describe_progress
 from keepstep.core.origin import (
     ADD_NODE_ADVICE,
     SUBMIT_KUBERNETES,
@@ -22,7 +23,7 @@ from keepstep.core.origin import (
 from keepstep.core.overhead import format_overhead, with_added_time
 from keepstep.core.state.protection.rehearsal import RehearsalStage, describe_rehearsal
 from keepstep.core.state.scheduling.spares import UNAVAILABLE
-from keepstep.core.text import counted, name_ranks
+from keepstep.core.text import counted, name_ranks, span
 from keepstep.ledger.incidents import labeled_phases
 
 if TYPE_CHECKING:
@@ -274,6 +275,10 @@ def summary_lines(status: Mapping[str, Any], flags: str = "") -> list[str]:
         lines.append(mode)
     lines += _rehearsal_lines(status, flags)
     lines += status.get("notices") or ()
+    if needed := status.get("rereading_needed"):
+        lines.append(describe_needed(needed))
+    if progress := status.get("rereading"):
+        lines.append(describe_progress(progress))
     lines += overhead_lines(status.get("overhead"))
     lines += checkpoint_lines(status) + directory_lines(status)
     spares = status.get("spares")
@@ -313,6 +318,8 @@ def risk_lines(status: Mapping[str, Any]) -> list[str]:
     if (verification := status.get("verification")) and not verification["verified"]:
         lines.append(mode_line(status))
     lines += status.get("notices") or ()
+    if (needed := status.get("rereading_needed")) and needed["is_long"]:
+        lines.append(describe_needed(needed))
     lines += directory_lines(status)
     if status["ledger_lost"]:
         lines.append("ledger entries could not be written: a controller could not resume the job from it")

@@ -82,3 +82,35 @@ class MirrorChanged(ResentEvent):
     bytes_per_s: int = 0
     step_s: float = 0.0
     network: Literal["", "slow_at_first", "slow"] = ""
+
+
+@message("RereadingEstimated")
+class RereadingEstimated(ResentEvent):
+    """How long a restore of the rank's last snapshot would read data again, or 0 if that is negligible.
+
+    Attributes:
+        source: The loader or reader that takes the longest.
+        reason: Why no later state of it is saved, or empty.
+    """
+
+    worker: int
+    seconds: float
+    source: str = ""
+    reason: str = ""
+
+
+@message("RereadingProgressed")
+class RereadingProgressed(ResentEvent):
+    """A worker has begun, advanced or ended the reading of `source` up to a restored position.
+
+    Attributes:
+        done: The batches, examples or rows that it has read, of `total`.
+        seconds: How long that has taken.
+    """
+
+    worker: int
+    source: str
+    done: int
+    total: int
+    seconds: float
+    is_over: bool = False

@@ -70,7 +70,7 @@ from keepstep.core.job.scheduling.preemption import preemption_deadlines, reques
 from keepstep.core.job.scheduling.spare_checks import advance_checks, check_deadlines
 from keepstep.core.job.startup import advance_startup, restart_all_ranks
 from keepstep.core.job.suspicions.early_warm_ups import hand_over, make_room_for, prepared_spares
-from keepstep.core.job.suspicions.timeouts import restore_deadline_s
+from keepstep.core.job.suspicions.timeouts import rereading_deadline_s, restore_deadline_s
 from keepstep.core.job.waiting import refill_later, wait_for, waiting_deadlines
 from keepstep.core.ranks import changed_ranks
 from keepstep.core.state.checkpoints import LastSave
@@ -195,7 +195,11 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
     else:
         deadlines = [*_spare_deadlines(state), *migration_deadlines(state), *drill_deadlines(state, now_s)]
     deadlines += [*preemption_deadlines(state, now_s), state.protection.required_by_s]
-    deadlines += [state.protection.commit_expected_s, rehearsal_deadline_s(state)]
+    deadlines += [
+        state.protection.commit_expected_s,
+        rehearsal_deadline_s(state),
+        rereading_deadline_s(state),
+    ]
     deadlines += [*checkpoint_deadlines(state), state.exception_retries.decide_s, restore_deadline_s(state)]
     deadlines += [*resize_deadlines(state, now_s), outage_deadline_s(state, now_s), last_resort_due_s(state)]
     due = [mark for mark in (*deadlines, state.suspicions.due_s, broadcast_due_s(state)) if mark is not None]

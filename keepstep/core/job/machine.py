@@ -59,6 +59,8 @@ from keepstep.core.events import (
     ReachabilityChanged,
     RecoveryPlanned,
     ReplicaEvent,
+    RereadingEstimated,
+    RereadingProgressed,
     RestartChecked,
     RestoreFailed,
     Resumed,
@@ -136,6 +138,7 @@ from keepstep.core.job.protection.verification import (
     long_segments_timed,
 )
 from keepstep.core.job.requests import Request, handle_request, rejection_reason
+from keepstep.core.job.rereading import rereading_estimated, rereading_progressed
 from keepstep.core.job.restarts_in_place import restore_failed
 from keepstep.core.job.resuming import check_mode
 from keepstep.core.job.retries.exceptions import exception_raised
@@ -163,7 +166,7 @@ from keepstep.core.job.suspicions.early_warm_ups import advance_early_warm_ups, 
 from keepstep.core.job.suspicions.records import refute_if_returned
 from keepstep.core.job.suspicions.silence import judge_suspects
 from keepstep.core.job.suspicions.stalls import collective_stalled, ranks_stalled
-from keepstep.core.job.suspicions.timeouts import group_timed_out, judge_restores
+from keepstep.core.job.suspicions.timeouts import group_timed_out, judge_rereadings, judge_restores
 from keepstep.core.job.suspicions.workers import ranks_awaited, worker_suspected, workers_continued
 from keepstep.core.process_status import describe_status
 from keepstep.core.state.job_config import JobConfig
@@ -206,6 +209,7 @@ class JobMachine:
         elif state.phase is not JobPhase.OVER:
             self._take(event, now_s)
             judge_suspects(state, now_s)
+            judge_rereadings(state, now_s)
             judge_restores(state, now_s)
             count_unexplained_failures(state, now_s)
             advance_gpu_layout(state)
@@ -303,6 +307,10 @@ class JobMachine:
                 backward_passes_counted(state, event, now_s)
             case LimitsNoticed():
                 limits_noticed(state, event)
+            case RereadingEstimated():
+                rereading_estimated(state, event)
+            case RereadingProgressed():
+                rereading_progressed(state, event, now_s)
             case ScriptSaveFound():
                 script_save_found(state, event, is_protected=protection(state).on)
             case RestartChecked():

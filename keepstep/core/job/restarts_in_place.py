@@ -182,5 +182,7 @@ def awaits_replacement(state: JobState, worker: int, now_s: float) -> bool:
     if not state.transparent or incident is None or incident.announced_s is None:
         return False
     new = set(incident.replacements.values())
-    in_time = now_s < incident.announced_s + state.config.setup_timeout_s
+    in_time = (
+        now_s < max(incident.announced_s, state.rereadings.rank_progress_s) + state.config.setup_timeout_s
+    )
     return in_time and worker not in new and not new <= state.progress.resumed

@@ -14,6 +14,7 @@ from keepstep.core.job.protection.mirror_table import lost_with_host
 from keepstep.core.job.protection.protection_status import reported_protection
 from keepstep.core.job.protection.script_restarts import failure_outcome
 from keepstep.core.job.protection.shared_mirrors import sharing_status
+from keepstep.core.job.rereading import needed_status, progress_status
 from keepstep.core.job.retries.rehearsal import why_reject_rehearsal
 from keepstep.core.job.scheduling.spare_checks import passed_all_checks
 from keepstep.core.job.suspicions.costs import script_timeout_s
@@ -131,6 +132,8 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "verification": _verification(state),
         "rehearsal": state.rehearsal.body() if state.rehearsal else None,
         "can_rehearse": why_reject_rehearsal(state, protection_status) is None,
+        "rereading_needed": needed_status(state),
+        "rereading": progress_status(state),
         "notices": list(state.verification.notices),
         "protection": {
             "on": protection_status.on,

@@ -27,6 +27,7 @@ _SCALAR_LIMITS: dict[str, float] = {
     **dict.fromkeys(("bytes", "free_bytes", "memory_bytes", "step_bytes", "bytes_per_s"), MAX_BYTES),
     **dict.fromkeys(("connect_s", "vote_s", "transfer_s", "seconds", "stall_s"), MAX_SECONDS),
     **dict.fromkeys(("timeout_s", "nccl_retries_s"), MAX_SECONDS),
+    **dict.fromkeys(("done", "total"), MAX_STEPS),
     "launcher_gpu_count": MAX_GPUS,
 }
 _PER_WORKER_LIMITS: dict[str, float] = {

@@ -64,6 +64,7 @@ from keepstep.core.state.protection.rehearsal import (
 from keepstep.core.state.protection.script_restarts import ScriptRestarts
 from keepstep.core.state.protection.verification import Verification
 from keepstep.core.state.recovery import ProgressState, RecoveryState, Restarts
+from keepstep.core.state.rereading import Rereadings
 from keepstep.core.state.resizing import ResizeState
 from keepstep.core.state.scheduling.backfill import BackfillQueue
 from keepstep.core.state.scheduling.exclusions import Exclusions, machine_of
@@ -187,6 +188,7 @@ class JobState:
     nan_reports: NanReports = field(default_factory=NanReports)
     rehearsal: Rehearsal | None = None
     canceled_rehearsal_steps: dict[int, int] = field(default_factory=dict)  # the latest, by worker
+    rereadings: Rereadings = field(default_factory=Rereadings)
     stalls: StallHistory = field(default_factory=StallHistory)
     suspicions: Suspicions = field(default_factory=Suspicions)
     outage: StorageOutage | None = None

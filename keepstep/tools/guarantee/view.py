@@ -6,8 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from keepstep.client.views.incident import span
-from keepstep.core.text import counted
+from keepstep.core.text import counted, span
 from keepstep.escaping import for_html, for_markdown
 
 RULES = "docs/reference/guarantee.md"

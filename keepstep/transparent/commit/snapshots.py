@@ -17,6 +17,7 @@ from keepstep.transparent.deferred import until_backward
 from keepstep.transparent.device_wait import DeviceWait
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.journal.service import FileJournal
+from keepstep.transparent.loaders import rereading
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.problems import Problem, end_protection_after
 from keepstep.transparent.process.collector import collector_paused
@@ -153,6 +154,7 @@ class RankSnapshots:
             self._session.log(HISTORY.format(*history))
         self._follow_setup(point, step)
         record, problems = self._routes.record(captured)
+        record = dataclasses.replace(record, rereading_s=rereading.take_estimate_s())
         return self._files.with_outputs(record), problems + script.collectives.problems()
 
     def _follow_setup(self, point: CommitPoint, step: int) -> None:
@@ -208,4 +210,5 @@ class RankSnapshots:
 
     def release(self) -> None:
         """Free the memory of all snapshots. No capture may follow."""
+        rereading.withdraw_estimate()
         release_all(self._script.heap.release, self._census.close, self._routes.release, self._store.release)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import queue
-import sys
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -18,13 +17,13 @@ from keepstep.transparent.loaders import scope, shared_values
 from keepstep.transparent.loaders.origin import Origin, Rewind, rewound
 from keepstep.transparent.loaders.packing import pack, unpack
 from keepstep.transparent.loaders.processes import Processes
-from keepstep.transparent.loaders.progress import CaughtUp, Progress, Receipt, StopRecording
+from keepstep.transparent.loaders.progress import CaughtUp, Progress, Receipt, Repeating, StopRecording
+from keepstep.transparent.loaders.rereading import Meter, Rereading
 from keepstep.transparent.loaders.worker import roots_of
 from keepstep.transparent.snapshot import UncopyableError
 
 MAX_LOG_BYTES = 32 << 20  # per worker
-WARN_REPETITION_S = 60.0
-CATCH_UP_S, CATCH_UP_FACTOR = 120.0, 10  # the deadline, and its growth with the work to repeat
+CATCH_UP_S, CATCH_UP_FACTOR = 120.0, 10  # the longest standstill, and its growth with the work to repeat
 POLL_S = 1.0
 _FIX = (
     "Keep the dataset's changing state small and in Python objects, or use workers that are not persistent."
@@ -71,7 +70,7 @@ class WorkerPool:
         self._catching_up: set[int] = set()
         self._shared_checksums: list[int] = []
         self._doubt = self._unpackable = self._omission = ""
-        self._has_warned = False
+        self._repeated: dict[int, int] = {}  # by worker, the messages since its restart
 
     # ---- the iterator's side ----
 
@@ -121,13 +120,6 @@ class WorkerPool:
         progress = worker.progress if scope.is_recording else None
         if progress is not None and (receipt.checkpoint or progress.size_bytes <= MAX_LOG_BYTES):
             progress.add(message, receipt, is_request=is_request)
-            if progress.work_s > WARN_REPETITION_S and worker.obstacle and not self._has_warned:
-                self._has_warned = True
-                print(
-                    f"keepstep: warning: a recovery would read the data of {self._name()} again, because a worker "
-                    f"cannot be saved: {worker.obstacle}. {_FIX}",
-                    file=sys.stderr,
-                )
         return receipt.key, data
 
     def finish(self) -> None:
@@ -159,6 +151,9 @@ class WorkerPool:
     def _collect(self, timeout_s: float | None) -> None:
         assert self.processes is not None
         header, data = self.processes.receive(timeout_s)
+        if isinstance(header, Repeating):
+            self._repeated[header.worker] = header.messages
+            return
         if not isinstance(header, CaughtUp):
             self._workers[header.worker].replies.append((header, data))
             return
@@ -198,6 +193,15 @@ class WorkerPool:
         )
         return None if self.finished else self._omission or self._rewind[2] or unordered
 
+    def rereading(self) -> Rereading | None:
+        """Return how long the slowest of the restarted workers would repeat batches."""
+        times_s = [worker.progress.work_s if worker.progress else 0.0 for worker in self._workers]
+        if not times_s:
+            return None
+        obstacle = self._workers[times_s.index(max(times_s))].obstacle
+        reason = obstacle and f"a loader worker cannot be saved: {obstacle}"
+        return Rereading(max(times_s), self._name(), reason, is_parallel=True)
+
     def restore(self, state: dict[str, Any] | None) -> None:
         """Take on a captured state, in a new pool. It stays dormant, because tensors may not have arrived yet."""
         if state is None:
@@ -227,20 +231,30 @@ class WorkerPool:
 
     def catch_up(self) -> str | None:
         """Wait until the restarted workers have caught up, and return why they may differ, or None."""
-        work_s = max((one.progress.work_s for one in self._workers if one.progress), default=0.0)
-        deadline_s = clock.running_s() + CATCH_UP_S + CATCH_UP_FACTOR * work_s
-        while self._catching_up and self.processes is not None:
-            try:
-                self._collect(POLL_S)
-            except queue.Empty:
-                alive = all(self.processes.workers[number].is_alive() for number in self._catching_up)
-                if not alive or clock.running_s() > deadline_s:
-                    self._doubt = self._doubt or "its workers did not repeat their last batches"
-                    break
+        self._await_workers()
         if self._origin is not None and self._origin.shared_checksums() != self._shared_checksums:
             self._doubt = self._doubt or "its workers write to shared memory, and have done so again"
         doubt = self._doubt or self.omission_reason()
         return f"{self._name()} may not continue exactly: {doubt}" if doubt else None
+
+    def _await_workers(self) -> None:
+        logs = {number: worker.progress for number, worker in enumerate(self._workers) if worker.progress}
+        totals = {number: logs[number].message_count() for number in self._catching_up & logs.keys()}
+        limit_s = CATCH_UP_S + CATCH_UP_FACTOR * max((log.work_s for log in logs.values()), default=0.0)
+        deadline_s = clock.running_s() + limit_s
+        with Meter(self._name(), sum(totals.values())) as meter:
+            while self._catching_up and self.processes is not None:
+                try:
+                    self._collect(POLL_S)
+                except queue.Empty:
+                    alive = all(self.processes.workers[number].is_alive() for number in self._catching_up)
+                    if not alive or clock.running_s() > deadline_s:
+                        self._doubt = self._doubt or "its workers did not repeat their last batches"
+                        break
+                else:
+                    deadline_s = clock.running_s() + limit_s
+                    self._repeated |= {number: totals[number] for number in totals.keys() - self._catching_up}
+                    meter.show(sum(self._repeated.values()))
 
     def _wake(self) -> Processes:
         if self.processes is not None:
@@ -255,6 +269,7 @@ class WorkerPool:
                     processes.start(number, self._loop, worker.arguments, worker.progress.state())
         processes.watch()
         self._catching_up = set(processes.workers)
+        self._repeated = {}
         for number, message, _ in self._pending:
             if number in processes.requests:
                 processes.requests[number].put(unpack(message))

@@ -50,6 +50,13 @@ class StopRecording:
     """Tells a worker to make no more checksums and checkpoints. It gets no reply."""
 
 
+class Repeating(NamedTuple):
+    """A restarted worker's report of how many messages it has repeated so far."""
+
+    worker: int
+    messages: int
+
+
 class CaughtUp(NamedTuple):
     """A restarted worker's report. `doubt` says why it may differ from its predecessor."""
 
@@ -96,6 +103,10 @@ class Progress:
         for chunk in self._chunks:
             yield from unpack(zlib.decompress(chunk))
         yield from self._tail
+
+    def message_count(self) -> int:
+        """Return how many messages a new worker repeats."""
+        return len(self.opening) + CHUNK_ENTRIES * len(self._chunks) + len(self._tail)
 
     def state(self) -> tuple[Any, ...]:
         return self.opening, self.checkpoint, self.work_s, self._is_open, self._chunks, self._tail

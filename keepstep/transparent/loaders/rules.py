@@ -6,8 +6,10 @@ import multiprocessing
 import sys
 from typing import Any, Protocol
 
+from keepstep.transparent.loaders import rereading
 from keepstep.transparent.loaders.handles import Handle
 from keepstep.transparent.loaders.pool import WorkerPool, running
+from keepstep.transparent.loaders.rereading import Rereading
 from keepstep.transparent.snapshot import SnapshotRule
 
 
@@ -20,6 +22,8 @@ class DataSource(Protocol):
     def capture(self) -> object: ...
 
     def omission_reason(self) -> str | None: ...
+
+    def rereading(self) -> Rereading | None: ...
 
     def restore(self, state: Any) -> None: ...
 
@@ -41,6 +45,7 @@ class SourceRule(LoaderRule):
     """Always builds a new pool or stream. The replacement's own was started in the sandbox, at another position."""
 
     def capture(self, obj: DataSource) -> object:
+        rereading.note(obj, obj.rereading())
         return obj.capture()
 
     def omission_reason(self, obj: DataSource) -> str | None:
@@ -83,6 +88,7 @@ class ContextRule(LoaderRule):
 def before_restore() -> None:
     """Stop the loader workers of this process. Call before each restore."""
     _restored.clear()
+    rereading.forget_estimates()
     for pool in list(running):
         pool.suspend()
 

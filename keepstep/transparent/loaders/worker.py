@@ -16,7 +16,14 @@ from keepstep.transparent.loaders import scope, shared_values
 from keepstep.transparent.loaders.checkpoints import Checkpoints, WorkerStateError
 from keepstep.transparent.loaders.checksums import batch_checksum
 from keepstep.transparent.loaders.packing import unpack
-from keepstep.transparent.loaders.progress import CaughtUp, Progress, Receipt, SeededRequest, StopRecording
+from keepstep.transparent.loaders.progress import (
+    CaughtUp,
+    Progress,
+    Receipt,
+    Repeating,
+    SeededRequest,
+    StopRecording,
+)
 from keepstep.transparent.loaders.seeds import Seed, StreamSeeds
 from keepstep.transparent.process import clocks
 
@@ -24,6 +31,7 @@ CHECKPOINT_S, CHECKPOINT_MESSAGES = 0.25, 32  # a checkpoint is due after either
 WORK_PER_COST = 30  # but checkpoints take at most about 3% of the worker's time
 BYTES_PER_S = 50e6  # what a checkpoint is assumed to cost the rank, which stores and backs it up
 FREE_COST_S = 0.002  # checkpoints that are cheaper than this are not rationed
+REPORT_PAUSE_S = 0.25  # between a restarted worker's reports
 QUEUES = slice(2, 5)  # the index queue, the result queue and the done event among the loop's arguments
 _QUEUE_PARAMETERS = ["index_queue", "data_queue", "done_event"]
 _HOLDER_PARAMETER = "dataset_holder"
@@ -81,7 +89,7 @@ class _Channel:
         self, number: int, requests: Any, results: Any, roots: Mapping[str, object], progress: Progress | None
     ) -> None:
         self._number, self._requests, self._results, self._roots = number, requests, results, roots
-        self._repeated = self._repeat(progress) if progress else None
+        self._repeated = self._counted(self._repeat(progress)) if progress else None
         self._loop: Mapping[str, Any] = {}
         self._checkpoints: Checkpoints | None = None
         self._checkpoint: bytes | None = None
@@ -194,6 +202,15 @@ class _Channel:
         for message, checksum in progress.entries():
             yield unpack(message)
             self._compare(checksum)
+
+    def _counted(self, messages: Iterator[Any]) -> Iterator[Any]:
+        """Yield the messages, and tell the rank now and then how many have been handled."""
+        next_report_s = time.monotonic() + REPORT_PAUSE_S
+        for count, message in enumerate(messages, start=1):
+            yield message
+            if time.monotonic() >= next_report_s:
+                next_report_s = time.monotonic() + REPORT_PAUSE_S
+                self._results.put((Repeating(self._number, count), None))
 
     def _compare(self, checksum: int | None) -> None:
         if self._doubt:

@@ -18,6 +18,9 @@ def why_required_protection_fails(state: JobState, now_s: float) -> str | None:
         state.protection.required_by_s = None
     elif state.protection.required_by_s is None:
         state.protection.required_by_s = now_s + state.config.setup_timeout_s
+    else:  # a resume may read its data for longer
+        extended_s = state.rereadings.rank_progress_s + state.config.setup_timeout_s
+        state.protection.required_by_s = max(state.protection.required_by_s, extended_s)
     if why := _why_unprotected(state, now_s):
         return PROTECTION_REQUIRED + why
     return None

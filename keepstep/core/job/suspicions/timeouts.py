@@ -4,7 +4,8 @@ torchrun would end the job then. So whatever the absent rank is doing, replacing
 hangs at the same step, the cause is in the script or its data: the job saves its last committed step, and ends.
 
 The timeout applies in every state, with two allowances. A replacement may repeat what its rank had done since the last
-step, and Keepstep's own work gets the `setup` timeout. A recovery that is about to begin and the job's last save have
+step, and Keepstep's own work gets the `setup` timeout. A rereading of data may take longer than any timeout, so the clocks
+start again whenever it advances. A recovery that is about to begin and the job's last save have
 their own deadlines, which `tests/sim/test_hangs.py` checks together with these rules.
 """
 
@@ -20,6 +21,7 @@ from keepstep.core.events import GroupTimedOut
 from keepstep.core.job.checkpointing.last_save import give_up
 from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.protection.protection_status import NO_COPY, reported_protection
+from keepstep.core.job.rereading import longest_standstill
 from keepstep.core.job.restarts_in_place import can_replace, can_restore, is_warming_up
 from keepstep.core.job.scheduling.migration import force_switch
 from keepstep.core.job.suspicions.records import record_suspicion
@@ -36,6 +38,8 @@ REPEATED_WORK_FACTOR = 2.0
 MAX_REPLACEMENTS_PER_STEP = 2
 # A member that waits for a replacement reports the `members` timeout, which starts a new generation. That comes first.
 MEMBERS_TIMEOUT_FACTOR = 2.0
+# When one rereading has stood still for its whole limit, those that have for this share of it end too.
+STUCK_SHARE = 0.5
 
 
 def group_timed_out(state: JobState, event: GroupTimedOut, now_s: float) -> None:
@@ -48,6 +52,7 @@ def group_timed_out(state: JobState, event: GroupTimedOut, now_s: float) -> None
         return
     if not _is_undecided(state) or any(is_warming_up(state, number) for number in event.absent):
         return  # for the latter, see `judge_restores`
+    event = replace(event, waited_s=min(event.waited_s, now_s - state.rereadings.rank_progress_s))
     allowance_s = _repeated_work_s(state)
     if event.is_held_by_keepstep:
         allowance_s += _own_work_s(state)
@@ -255,5 +260,46 @@ def restore_deadline_s(state: JobState) -> float | None:
         return None  # that wait has its own limit
     workload = replace(state.protection.replicas.workload, step_s=state.moves.step_timer.step_s)
     members_s = state.config.members_timeout_s or RULES["members"].timeout_s(workload)
-    since_s = max(incident.announced_s, state.suspicions.silence_ended_s)
+    since_s = max(incident.announced_s, state.suspicions.silence_ended_s, state.rereadings.rank_progress_s)
     return since_s + max(_own_work_s(state), MEMBERS_TIMEOUT_FACTOR * members_s)
+
+
+# ---- rereadings that stand still -----------------------------------------------------------------
+
+
+def judge_rereadings(state: JobState, now_s: float) -> None:
+    """Treat the workers as hung whose rereading has stopped advancing. Runs after every event.
+
+    No rank may be waiting for them: all ranks of a resume may read, and a migration's target holds nobody up.
+    """
+    due_s = rereading_deadline_s(state)
+    if due_s is None or now_s < due_s:
+        return
+    limit_s = _own_work_s(state)
+    # Ranks that hang in the same place have begun within moments of each other. They must count as one hang.
+    stuck = [
+        rereading
+        for worker, rereading in state.rereadings.running.items()
+        if state.members.workers[worker].active and now_s - rereading.progress_s >= STUCK_SHARE * limit_s
+    ]
+    source = stuck[0].report.source
+    why = f"its reading of {source} has not advanced for {limit_s:.0f} s (--timeouts setup=DURATION)"
+    hung = []
+    for rereading in stuck:
+        if state.is_member(worker := rereading.report.worker):
+            hung.append(worker)
+        else:
+            state.log(f"worker {worker} cannot take over rank {rereading.rank}: {why}", "warning")
+            state.kill(worker, why)
+    if hung and _has_recurred(state, hung):
+        _end_job(state, hung, why, limit_s, now_s)
+    elif hung:
+        _kill(state, hung, why, limit_s, now_s)
+
+
+def rereading_deadline_s(state: JobState) -> float | None:
+    """Return when `judge_rereadings` acts unless there is progress, or None if it has no reason to."""
+    rereading = longest_standstill(state)
+    if rereading is None or not _is_undecided(state) or state.suspicions.silent is not None:
+        return None
+    return max(rereading.progress_s, state.suspicions.silence_ended_s) + _own_work_s(state)

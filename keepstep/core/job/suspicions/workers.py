@@ -63,11 +63,14 @@ def _is_expected_stall(state: JobState, worker: int, now_s: float) -> bool:
     if state.lifecycle.finishing:
         return False
     last = state.checkpoints.last
+    # A rank that waits for its loader workers shows no activity, and they may be waiting for storage.
+    rereading = state.rereadings.running.get(worker)
     return (
         state.suspicions.silent is not None
         or (bool(state.waiting or last) and bool(state.gone()))
         or (last is not None and last.emergency_save is not None)
         or awaits_replacement(state, worker, now_s)
+        or (rereading is not None and now_s - rereading.progress_s < _inactivity_timeout_s(state))
     )
 
 

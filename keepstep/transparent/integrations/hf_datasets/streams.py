@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import time
 import zlib
 from collections.abc import Callable, Iterator
 from types import ModuleType
@@ -20,11 +21,13 @@ from keepstep.transparent.loaders import cells, scope
 from keepstep.transparent.loaders.checksums import batch_checksum
 from keepstep.transparent.loaders.origin import Origin, Rewind, rewound
 from keepstep.transparent.loaders.packing import pack, unpack
+from keepstep.transparent.loaders.rereading import Meter, Pace, Rereading
 from keepstep.transparent.loaders.rules import SourceRule
 from keepstep.transparent.snapshot import register_rule
 
 MARK_EXAMPLES = 256  # a restore reads at most twice as many again, if it can start from a mark
 _SHUFFLE_BUFFER = "BufferShuffledExamplesIterable"  # `state_dict` leaves its contents out
+_NAME = "a streaming dataset"
 
 # A number of examples, their checksum, and the dataset's `state_dict` after them.
 Mark = tuple[int, int, bytes]
@@ -62,6 +65,7 @@ class Stream:
         self._origin: Origin | None = None
         self._rewind: Rewind = ((), (), "")
         self._doubt = ""
+        self._pace = Pace()
 
     def __iter__(self) -> Stream:
         return self
@@ -75,12 +79,14 @@ class Stream:
             self._iterator = self._open()
         self.resume()
         assert self._iterator is not None
+        started_s = time.monotonic()
         try:
             example = next(self._iterator)
         except BaseException:  # which ends a generator
             self.close()
             raise
         self._count, self._checksum = self._count + 1, _extended(self._checksum, example)
+        self._pace.add(started_s)
         if self._is_marked and self._checksum is not None and self._count % MARK_EXAMPLES == 0:
             with contextlib.suppress(Exception):  # marks only save time
                 self._marks = (
@@ -108,6 +114,14 @@ class Stream:
     def omission_reason(self) -> str | None:
         """After `capture`, return why a restore is already known not to be exact, or None."""
         return None if self.finished else self._rewind[2] or None
+
+    def rereading(self) -> Rereading | None:
+        """Return how long `resume` would read."""
+        if self.finished:
+            return None
+        start = self._marks[0][0] if self._marks and self._marks[0][0] < self._count else 0
+        reason = "" if self._is_marked else "its state_dict() leaves out its shuffle buffer"
+        return Rereading(self._pace.seconds_for(self._count - start), _NAME, reason)
 
     def restore(self, state: dict[str, Any] | None) -> None:
         if state is None:
@@ -159,8 +173,12 @@ class Stream:
         dataset._epoch, dataset._starting_state_dict = epoch, state if mark is None else unpack(mark[2])
         try:
             self._iterator = self._open()
-            for _ in range(count, self._count):
-                checksum = _extended(checksum, next(self._iterator))
+            started_s = time.monotonic()
+            with Meter(_NAME, self._count - count) as meter:
+                for done in range(1, self._count - count + 1):
+                    checksum = _extended(checksum, next(self._iterator))
+                    meter.show(done)
+            self._pace.add(started_s, self._count - count)
         except StopIteration:
             return False
         finally:

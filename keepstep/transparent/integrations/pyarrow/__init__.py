@@ -64,7 +64,11 @@ INTEGRATIONS = (
         adapters=(
             Adapter(
                 module="pyarrow.ipc",
-                targets=("RecordBatchFileReader.__init__", "RecordBatchStreamReader.__init__"),
+                targets=(
+                    "RecordBatchFileReader.__init__",
+                    "RecordBatchStreamReader.__init__",
+                    "RecordBatchStreamReader.read_next_batch",
+                ),
                 install=lazy_installer(f"{__name__}.readers:install_ipc"),
                 consequence="a job is unprotected while it has an Arrow file open",
             ),

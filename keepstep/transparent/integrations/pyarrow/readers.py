@@ -10,12 +10,15 @@ import contextlib
 import copy
 import functools
 import os
+import time
+import weakref
 from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any
 
 from keepstep.patching.patches import Patches
-from keepstep.transparent.loaders import scope
+from keepstep.transparent.loaders import rereading, scope
+from keepstep.transparent.loaders.rereading import Meter, Pace, Rereading
 from keepstep.transparent.loaders.rules import LoaderRule
 from keepstep.transparent.snapshot.modules import load, type_name
 from keepstep.transparent.snapshot.rules import UncopyableError, base_with_rule, register_rule
@@ -26,7 +29,11 @@ _PARQUET_FILE = "pyarrow.parquet.core.ParquetFile"
 _OPENERS = {"pyarrow.lib.MemoryMappedFile": "memory_map", "pyarrow.lib.OSFile": "OSFile"}
 _TABLE_ITER = "table_iter"
 _KEEP_FILE_FIX = "Read from a regular file, and keep it for as long as the reader."
+_PARQUET_NAME = "a Parquet file"
+_STREAM_NAME = "an Arrow stream"
+_NATIVE_POSITION = "its position is in native code"
 
+_stream_paces: weakref.WeakKeyDictionary[Any, Pace] = weakref.WeakKeyDictionary()
 _originals: dict[str, Callable[..., Any]] = {}
 
 
@@ -34,6 +41,14 @@ def install_ipc(module: ModuleType, patches: Patches) -> None:
     register_rule("pyarrow.lib.NativeFile", _NativeFiles(), patches)
     for cls in (module.RecordBatchFileReader, module.RecordBatchStreamReader):
         _note_calls(cls, patches)
+    patches.method(module.RecordBatchStreamReader, "read_next_batch", _read_timed)
+
+
+def _read_timed(original: Any, reader: Any, /) -> Any:
+    started_s = time.monotonic()
+    batch = original(reader)
+    _stream_paces.setdefault(reader, Pace()).add(started_s)
+    return batch
 
 
 def install_parquet(module: ModuleType, patches: Patches) -> None:
@@ -82,6 +97,7 @@ class ArrowBatches:
         self._call = call
         self._iterator: Any = None
         self._rows = 0
+        self._pace = Pace()
 
     def __iter__(self) -> ArrowBatches:
         return self
@@ -90,12 +106,14 @@ class ArrowBatches:
         if self._call is None:
             raise StopIteration
         self.resume()
+        started_s = time.monotonic()
         try:
             batch = next(self._iterator)
         except BaseException:  # which ends a generator
             self.close()
             raise
         self._rows += len(batch)
+        self._pace.add(started_s, len(batch))
         return batch
 
     def close(self) -> None:
@@ -110,8 +128,12 @@ class ArrowBatches:
         if name == _TABLE_ITER and rows:
             source, rows = source.table.slice(rows), 0
         iterator = _originals[name](source, *args, **kwargs)
-        while rows > 0 and (batch := next(iterator, None)) is not None:
-            rows -= len(batch)
+        started_s = time.monotonic()
+        with Meter(_PARQUET_NAME, rows) as meter:
+            while rows > 0 and (batch := next(iterator, None)) is not None:
+                rows -= len(batch)
+                meter.show(self._rows - rows)
+        self._pace.add(started_s, self._rows)
         if rows:
             raise OSError(f"a Parquet file has changed: none of its batches ends at row {self._rows}")
         self._iterator = iterator
@@ -123,6 +145,8 @@ class _Iterations(LoaderRule):
     restores_last = True
 
     def capture(self, obj: ArrowBatches) -> object:
+        if obj._call is not None and obj._call[0] != _TABLE_ITER:  # a table is sliced at the position
+            rereading.note(obj, Rereading(obj._pace.seconds_for(obj._rows), _PARQUET_NAME, _NATIVE_POSITION))
         return obj._call, obj._rows
 
     def create(self, cls: type, state: Any, existing: Any) -> object:
@@ -149,6 +173,8 @@ class _Readers(LoaderRule):
             raise UncopyableError("the file of this Arrow reader is closed", "Delete the variable.")
         name = type_name(base_with_rule(type(obj)) or object)
         batches = obj.stats.num_record_batches if name == _STREAM_READER else 0
+        if (pace := _stream_paces.get(obj)) is not None:
+            rereading.note(obj, Rereading(pace.seconds_for(batches), _STREAM_NAME, _NATIVE_POSITION))
         return call, batches, name == _PARQUET_FILE and obj.closed
 
     def create(self, cls: Any, state: Any, existing: Any) -> object:
@@ -161,8 +187,10 @@ class _Readers(LoaderRule):
             source.seek(start)
         base.__init__(obj, source, *args, **kwargs)
         vars(obj)[_CALL] = state[0]  # the sandbox may have passed on another path
-        for _ in range(batches):
-            base.read_next_batch(obj)
+        with Meter(_STREAM_NAME, batches) as meter:
+            for done in range(1, batches + 1):
+                base.read_next_batch(obj)
+                meter.show(done)
         if is_closed:
             base.close(obj)
 

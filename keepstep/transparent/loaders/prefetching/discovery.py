@@ -13,6 +13,7 @@ import itertools
 import re
 import sys
 import threading
+import time
 import traceback
 import weakref
 from collections.abc import Callable, Collection, Iterator
@@ -23,7 +24,7 @@ import torch
 
 from keepstep.patching.patches import Patches
 from keepstep.patching.pytorch import torch_patches
-from keepstep.transparent.loaders import scope
+from keepstep.transparent.loaders import rereading, scope
 from keepstep.transparent.loaders.cells import SCALARS
 from keepstep.transparent.loaders.prefetching.positions import (
     END,
@@ -358,6 +359,7 @@ def _take_batch(prefetcher: Prefetcher, call: Callable[[], object]) -> object:
     if _has_rule(prefetcher):
         prefetcher.save_if_due()
     prefetcher.is_in_next = True
+    started_s = time.monotonic()
     try:
         batch = call()
     except StopIteration:
@@ -368,6 +370,7 @@ def _take_batch(prefetcher: Prefetcher, call: Callable[[], object]) -> object:
         raise
     finally:
         prefetcher.is_in_next = False
+    prefetcher.pace.add(started_s)
     prefetcher.last_checksum = entry_of(batch)
     prefetcher.log.add(prefetcher.last_checksum)
     if _has_rule(prefetcher):
@@ -430,6 +433,7 @@ class PrefetcherRule(SourceRule):
         if obj is not prefetcher.loader():
             return {_ROLE: "iterator", "loader": prefetcher.loader()}
         _captured_sites.add(prefetcher.start_site)
+        rereading.note(obj, prefetcher.rereading())
         return {_ROLE: "loader", **prefetcher.capture()}
 
     def omission_reason(self, obj: Any) -> str | None:

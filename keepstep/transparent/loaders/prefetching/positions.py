@@ -15,6 +15,7 @@ from keepstep import clock
 from keepstep.transparent.collectives.groups import collectives_forbidden
 from keepstep.transparent.loaders.checksums import batch_checksum
 from keepstep.transparent.loaders.packing import pack
+from keepstep.transparent.loaders.rereading import Meter
 from keepstep.transparent.loaders.worker import BYTES_PER_S, CHECKPOINT_MESSAGES, FREE_COST_S, WORK_PER_COST
 from keepstep.worker.process.devices import has_current_context
 
@@ -240,25 +241,26 @@ def _packed_in_thread(read_state: Callable[[], object]) -> bytes:
 
 
 def repeat_entries(
-    entries: Sequence[int], iterator: Iterator[Any] | None, iterate: Callable[[], Iterator[Any]]
+    entries: Sequence[int], iterator: Iterator[Any] | None, iterate: Callable[[], Iterator[Any]], name: str
 ) -> bool:
     """Make a loader's calls again, and return whether the last iteration that gave batches has given the same.
 
     Earlier iterations do not count, because they depend on what the script has since changed, such as an epoch.
     """
     is_same = True
-    for starts_iteration, group in groupby(entries, NEW_ITERATION.__eq__):
-        if starts_iteration:
-            for _ in group:
-                iterator = iterate()
-        else:
-            expected = list(group)
-            has_matched = _read_through(iterate() if iterator is None else iterator, expected)
-            is_same = has_matched and (is_same or max(expected) >= 0)
+    with Meter(name, sum(entry != NEW_ITERATION for entry in entries)) as meter:
+        for starts_iteration, group in groupby(entries, NEW_ITERATION.__eq__):
+            if starts_iteration:
+                for _ in group:
+                    iterator = iterate()
+            else:
+                expected = list(group)
+                has_matched = _read_through(iterate() if iterator is None else iterator, expected, meter)
+                is_same = has_matched and (is_same or max(expected) >= 0)
     return is_same
 
 
-def _read_through(iterator: Iterator[Any], expected: list[int]) -> bool:
+def _read_through(iterator: Iterator[Any], expected: list[int], meter: Meter) -> bool:
     """Read up to the last of the expected entries, and return whether they have come.
 
     A state that counts prefetched batches leads to a later entry than the first. The checksums tell which.
@@ -269,6 +271,7 @@ def _read_through(iterator: Iterator[Any], expected: list[int]) -> bool:
             entry = entry_of(next(iterator))
         except StopIteration:
             entry = END
+        meter.show(meter.done + 1)
         offsets = [offset for offset in offsets if offset + taken < len(expected)]
         offsets = [offset for offset in offsets if expected[offset + taken] in (entry, UNSEEN)]
         if offsets and offsets[0] + taken + 1 == len(expected):

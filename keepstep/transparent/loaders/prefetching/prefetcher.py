@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -13,6 +14,7 @@ from keepstep.transparent.collectives.groups import collectives_forbidden
 from keepstep.transparent.loaders import cells
 from keepstep.transparent.loaders.packing import unpack
 from keepstep.transparent.loaders.prefetching.positions import PositionLog, SavedPosition, repeat_entries
+from keepstep.transparent.loaders.rereading import Pace, Rereading
 from keepstep.transparent.snapshot import UncopyableError
 from keepstep.transparent.snapshot.interpreter.thread_effects import class_attribute, is_iterator
 from keepstep.transparent.snapshot.interpreter.threads import are_waiting
@@ -20,6 +22,8 @@ from keepstep.transparent.snapshot.modules import namespace_of, per_class
 
 CONVINCING_BATCHES = 4  # fewer may have equal checksums by chance
 FIRST_BATCHES = 8  # until then, the first position may lie ahead of the script
+CPU_SAMPLE_PAUSE_S = 1.0
+_THREAD_CLOCK = 6  # CPUCLOCK_PERTHREAD_MASK | CPUCLOCK_SCHED
 
 
 class PositionMethods(NamedTuple):
@@ -67,6 +71,33 @@ class RelayIterator:
         return getattr(object.__getattribute__(self, "source"), name)
 
 
+class _ThreadWork:
+    """The CPU time that a loader's busiest thread takes for a batch. Its waits for storage look like idle time."""
+
+    def __init__(self) -> None:
+        self.batch_s = 0.0
+        self._used_s: dict[int, float] = {}  # by thread, at the last sample
+        self._batches = 0
+        self._total_s = 0.0
+        self._next_sample_s = 0.0
+
+    def sample(self, threads: Callable[[], list[threading.Thread]], batches: int) -> None:
+        now_s = time.monotonic()
+        if now_s < self._next_sample_s or batches == self._batches:
+            return
+        used_s = {}
+        for thread in threads():
+            # The kernel's clock of a thread. `pthread_getcpuclockid` could crash for one that has just ended.
+            with contextlib.suppress(OSError):
+                if thread.native_id is not None:
+                    used_s[thread.native_id] = time.clock_gettime(~thread.native_id << 3 | _THREAD_CLOCK)
+        self._total_s += max((used_s[key] - self._used_s.get(key, 0.0) for key in used_s), default=0.0)
+        self.batch_s = self._total_s / batches
+        self._used_s = used_s
+        self._batches = batches
+        self._next_sample_s = now_s + CPU_SAMPLE_PAUSE_S
+
+
 class Prefetcher:
     """A `DataSource`. It keeps neither the loader nor its iterator alive, because their finalizers stop the threads.
 
@@ -80,6 +111,7 @@ class Prefetcher:
         is_starting: The call in which it was found may still be running.
         has_unseen_batches: The script has got an iterator whose batches are not seen.
         is_successor: The script has made it in place of an earlier loader.
+        pace: How long the script has waited for its batches.
     """
 
     def __init__(self, loader: Callable[[], Any], methods: PositionMethods) -> None:
@@ -99,6 +131,8 @@ class Prefetcher:
         self.has_unseen_batches = False
         self.is_successor = False
         self.is_in_next = False
+        self.pace = Pace()
+        self._thread_work = _ThreadWork()
         self._restored: dict[str, Any] | None = None  # until the loader has been moved there
         self._inexact_reason: str | None = None
 
@@ -182,6 +216,20 @@ class Prefetcher:
             )
         return None
 
+    def rereading(self) -> Rereading | None:
+        """Return about how long `resume` would read. A loader that keeps up shows its pace only by its CPU time."""
+        log = self.log
+        if not log.positions:
+            return None
+        checkable = (
+            saved for saved in reversed(log.positions) if log.count - saved.count_before >= CONVINCING_BATCHES
+        )
+        batches = log.count - next(checkable, log.positions[0]).count_before
+        self._thread_work.sample(self.running_threads, self.pace.items)
+        seconds = max(self.pace.seconds_for(batches), self._thread_work.batch_s * batches)
+        reason = log.failure and f"its {self.methods.save}() has failed: {log.failure}"
+        return Rereading(seconds, self._name(), reason or "")
+
     def restore(self, state: dict[str, Any]) -> None:
         self._restored = state
         self.has_had_threads = True
@@ -214,8 +262,10 @@ class Prefetcher:
         self.is_successor = state["is successor"]
 
     def catch_up(self) -> str | None:
-        name = type(self.loader()).__name__
-        return self._inexact_reason and f"the {name} may not continue exactly: {self._inexact_reason}"
+        return self._inexact_reason and f"{self._name()} may not continue exactly: {self._inexact_reason}"
+
+    def _name(self) -> str:
+        return f"the {type(self.loader()).__name__}"
 
     def _seek(self, log: PositionLog, state: dict[str, Any]) -> str | None:
         """Try the positions until the batches after one repeat. Return why the result may differ, or None."""
@@ -249,7 +299,7 @@ class Prefetcher:
         is_early = len(log.batches_after(oldest)) <= FIRST_BATCHES
         if entries is None or not is_early or oldest.is_given or state["is successor"]:
             return False
-        if not repeat_entries(entries, self._present_iterator(), self._iterate):
+        if not repeat_entries(entries, self._present_iterator(), self._iterate, self._name()):
             return False
         if any(entry >= 0 for entry in entries):
             return True
@@ -282,7 +332,7 @@ class Prefetcher:
         entries = log.entries_after(position)
         if not entries and iterator is None and self.iterator() is not None:
             self._iterate()
-        return repeat_entries(entries, iterator, self._iterate)
+        return repeat_entries(entries, iterator, self._iterate, self._name())
 
     def _present_iterator(self) -> Any:
         return substitutes.get(id(self.iterator()), self.iterator())

@@ -243,12 +243,12 @@ def test_collective_in_a_save_is_not_issued(log):
 )
 def test_checksums_show_where_a_loaded_state_stands(given, rest):
     iterator = iter(given)
-    is_same = repeat_entries(list(map(entry_of, "abcd")), iterator, pytest.fail)
+    is_same = repeat_entries(list(map(entry_of, "abcd")), iterator, pytest.fail, "a loader")
     assert ("".join(iterator) if is_same else None) == rest
 
 
 def test_end_of_an_epoch_alone_proves_nothing():
-    assert not repeat_entries([entry_of("a"), END, NEW_ITERATION], None, lambda: iter(""))
+    assert not repeat_entries([entry_of("a"), END, NEW_ITERATION], None, lambda: iter(""), "a loader")
 
 
 def test_iterator_that_cannot_be_patched_keeps_its_length():
