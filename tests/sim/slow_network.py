@@ -56,7 +56,7 @@ class MovingWriter(VirtualMirrorWriter):
         worker = self._worker
         cluster = worker.cluster
         mirrors = cluster.mirrors
-        former = self._written_to or mirrors.look_up(worker, generation).get(content, "")
+        former = self._written_to or mirrors.look_up(worker, generation, rank).get(content, "")
         if not self._written_to and former != node:
             self._written_to = former
         progress = {"step": len(content), "published": worker.published}
