@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import sys
 import threading
 import traceback
 from collections.abc import Callable
@@ -19,6 +18,7 @@ from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.tensors.serving import interception
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.process.inputs import input_recorder
+from keepstep.worker.process.output import print_own
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.store_errors import StoreErrorGuard
 
@@ -81,7 +81,7 @@ def release_all(*releases: Callable[[], object]) -> None:
             release()
         except Exception:
             text = f"keepstep: warning: the job keeps some of protection's cost:\n{traceback.format_exc()}"
-            print(text, file=sys.stderr, flush=True)
+            print_own(text)
 
 
 @functools.cache

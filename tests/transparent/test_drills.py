@@ -98,6 +98,7 @@ NOT_DRILLED_HERE = {
     "reads_shards.py": "loses its data on purpose",
     "representations.py": "drilled in test_verification.py",
     "rereading.py": "paced by files, for test_rereading.py",
+    "run_names.py": "drilled in test_run_names.py",
     "scoreboard.py": "a module",
     "services.py": "drilled in test_services.py",
     "shared_memory.py": "drilled in test_shared_memory.py",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import sys
 import types
@@ -33,6 +34,7 @@ MAX_CONTAINER_ITEMS = MAX_OBJECTS = 2_000_000
 # Steps, unless a module is imported. Until then, new watches are only compared in slices.
 _INDEX_INTERVAL = 64
 _MAX_COMPARED_OBJECTS = 20_000  # a larger replacement counts as a change
+_CACHED_FUNCTION = type(functools.cache(len))
 
 Watch = Namespace | ObjectGroup | NativeState
 
@@ -463,6 +465,34 @@ class LibraryInventory:
                 for holder in sorted({variable, *self._holders.get(id(obj), ())}):
                     found.setdefault(holder, []).append(id(obj))
         return found
+
+    def holders_of(
+        self, classes: Set[type], is_wanted: Callable[[Any], bool]
+    ) -> dict[Variable, list[object]]:
+        """Return the wanted instances of `classes` that each variable leads to. This reads the whole inventory."""
+
+        def instances(held: list[object]) -> list[object]:
+            found = [obj for obj in held if type(obj) in classes]
+            nested = [obj for obj in held if type(obj) is _CACHED_FUNCTION or issubclass(type(obj), tuple)]
+            for obj in nested:  # no watch has what these hold
+                parts = [only_result(obj)] if caches_one_result(obj) else gc.get_referents(obj)
+                found += [part for part in parts if type(part) in classes]
+            return found
+
+        verdicts: dict[int, bool] = {}
+
+        def wanted(held: list[object]) -> list[object]:
+            found = instances(held)
+            verdicts.update({id(obj): is_wanted(obj) for obj in found if id(obj) not in verdicts})
+            return [obj for obj in found if verdicts[id(obj)]]
+
+        holders: dict[Variable, list[object]] = {}
+        for watch in self.watches:
+            if isinstance(watch, Namespace | ObjectGroup) and wanted(watch.held()):
+                for variable, held in watch.held_by_variable():
+                    if values := wanted(held):
+                        holders.setdefault(variable, []).extend(values)
+        return holders
 
     def keep_watching(self, addresses: Iterable[int]) -> None:
         """Report the changes of these objects although the snapshot holds them."""

@@ -6,8 +6,11 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator, Set
 
+from keepstep.transparent import sandbox
 from keepstep.transparent.census.inventory import LibraryInventory
+from keepstep.transparent.census.setup_values import find_setup_values
 from keepstep.transparent.census.sharing import SharedObjects
+from keepstep.transparent.census.streams import StandardStreams
 from keepstep.transparent.census.watches import ABSENT, LibraryChange, Variable
 from keepstep.transparent.problems import library_fix
 from keepstep.transparent.process.collector import collector_paused
@@ -45,6 +48,7 @@ class Census:
         """`report` receives `passed` and the reason if it is False, whenever they change."""
         self.passed = False
         self._heap, self._report = heap, report
+        self._streams = StandardStreams(heap)
         self._inventory: LibraryInventory | None = None
         self._shared: SharedObjects | None = None
         self._step = 0  # of the last capture
@@ -66,6 +70,8 @@ class Census:
     def at_commit_point(self, step: int) -> None:
         """Look for changes and adopt them. Call just before each capture."""
         self._step = step
+        with self._guarded():
+            self._streams.before_capture()
         if (inventory := self._inventory) is None:
             return
         with self._guarded():
@@ -82,6 +88,7 @@ class Census:
 
     def after_capture(self) -> None:
         """Take the baseline, or confirm that the snapshot holds what was adopted. Then report."""
+        self._streams.after_capture()
         if self._inventory is not None:
             with self._guarded():
                 self._inventory.watch_released()
@@ -163,6 +170,9 @@ class Census:
             self._baseline_step = self._complete_step = self._step
             self._shared = SharedObjects(self._heap, inventory)
             self._heap.after_walk = self._after_walk
+            # A replacement has taken these values from the snapshot.
+            if (history := sandbox.own_history()) is not None:
+                self._heap.carry(find_setup_values(inventory, history))
 
     def _after_walk(self, new_addresses: list[Set[int]]) -> None:
         if self._shared is not None:

@@ -65,6 +65,19 @@ class Namespace:
         """Iterate over the variables as of the last look."""
         return iter(self._old.items())
 
+    def held(self) -> list[object]:
+        """Return the values as of the last look."""
+        return list(self._old.values())
+
+    def held_by_variable(self) -> Iterator[tuple[Variable, list[object]]]:
+        """Iterate over `held`, without what is exempt."""
+        for name, value in self._old.items():
+            if (
+                not exemptions.is_special(name)
+                and f"{self.module}.{self.prefix}{name}" not in exemptions.NAMES
+            ):
+                yield Variable(self.module, self.prefix + name), [value]
+
     def compare(self) -> list[tuple[str, object, object]]:
         """Return the name, old value and new value of each variable that has changed since the last look."""
         old = self._old
@@ -99,6 +112,14 @@ class ObjectGroup:
     def members(self) -> Iterator[tuple[Variable, object]]:
         """Iterate over the objects, each with its variable."""
         return zip(self._variables, self._objects[::2], strict=True)
+
+    def held(self) -> list[object]:
+        """Return what the objects referred to at the last look."""
+        return self._old
+
+    def held_by_variable(self) -> Iterator[tuple[Variable, list[object]]]:
+        """Iterate over `held`, with one item for each object."""
+        return zip(self._variables, _split(self._old), strict=True)
 
     def compare(self) -> list[LibraryChange]:
         """Return the objects that have changed since the last look."""

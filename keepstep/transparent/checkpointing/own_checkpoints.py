@@ -12,7 +12,6 @@ import contextlib
 import os
 import re
 import stat
-import sys
 import threading
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -27,6 +26,7 @@ from keepstep.transparent.sandbox import checkpoints, paths, places
 from keepstep.transparent.sandbox.history import History, name_key
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.wire.memory.shared_memory import Phase
+from keepstep.worker.process.output import print_own
 from keepstep.worker.session.startup import spare_start
 
 if TYPE_CHECKING:
@@ -259,7 +259,7 @@ class OwnCheckpointCheck:
         if self._session is not None:
             self._session.segment.enter(Phase.WAITING)
         clock.sleep(_MAX_WAIT_S)
-        print("keepstep: the other ranks have not finished their setup", file=sys.stderr, flush=True)
+        print_own("keepstep: the other ranks have not finished their setup")
         os._exit(EXIT_STRANDED)
 
 

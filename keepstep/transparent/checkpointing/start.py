@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -34,6 +33,7 @@ from keepstep.transparent.process import clocks, launch
 from keepstep.transparent.sandbox.history import History, agent_start_ns
 from keepstep.transparent.sandbox.inputs.record import InputRecord
 from keepstep.transparent.sandbox.inputs.service import process_inputs
+from keepstep.worker.process.output import print_own
 from keepstep.worker.session.startup import spare_start
 
 _MAX_REASON_CHARS = 1500
@@ -192,5 +192,5 @@ def _reject(reason: str, *, damaged: bool = False) -> NoReturn:
         lambda worker: CheckpointRejected(worker=worker, name=name, reason=reason, damaged=damaged)
     )
     clock.sleep(spec.timeout_s)
-    print(f"keepstep: cannot resume from {name}: {reason}", file=sys.stderr, flush=True)
+    print_own(f"keepstep: cannot resume from {name}: {reason}")
     os._exit(EXIT_STRANDED)

@@ -28,6 +28,7 @@ from keepstep.wire.forking import ForkOrder, WaitingChild
 from keepstep.wire.memory import background
 from keepstep.worker.process import forking
 from keepstep.worker.process.local_rank import GpuTarget
+from keepstep.worker.process.output import print_own
 
 EXIT_TIMEOUT_S = 10.0
 LOG_WAIT_S = 2.0
@@ -278,7 +279,7 @@ def _fork(command: list[str], log: int, descriptor: int) -> _ForkedDrill | None:
         child = forking.own_server.fork()
         child.run(order, {1: log, 2: log, descriptor: descriptor})
     except OSError as error:
-        print(f"keepstep: drills are no longer forked: {error}", file=sys.stderr, flush=True)
+        print_own(f"keepstep: drills are no longer forked: {error}")
         _leave_server()
         return None
     return _ForkedDrill(child)

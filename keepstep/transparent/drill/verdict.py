@@ -41,6 +41,8 @@ _NUMBER = re.compile(r"\s*[-+]?\d[\d.,:]*(e[-+]?\d+)?")
 _CLOCK_TYPES = ("datetime.", "time.struct_time")
 # The drill writes to its own copies of files. What it reads shows in its tensors, and read-ahead may differ.
 _FILE_TYPES = ("_io.", "pyarrow.lib.NativeFile")
+# What only these lead to is console output, and a progress bar prints by the clock.
+_STANDARD_STREAMS = ("sys.stdout", "sys.stderr")
 _PLACEMENT_TYPES = ("torch.distributed.tensor.placement_types.",)
 _FLOAT_TYPES = ("numpy.float",)
 # Consoles and trackers, as for the census; and the loaders' checkpoints, which depend on timing.
@@ -109,6 +111,8 @@ def matters(
     """
     owners = difference.owners
     if any(owner.startswith(_EXEMPT_OWNERS + _CLOCK_TYPES + _FILE_TYPES) for owner in owners):
+        return False
+    if difference.path.startswith(_STANDARD_STREAMS):
         return False
     holder = next((owner for owner in reversed(owners) if owner not in _CONTAINERS), "")
     # A restored DTensor keeps its own placements if they are equal. They are immutable, so sharing has no effect.

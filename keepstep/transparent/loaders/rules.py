@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import multiprocessing
-import sys
 from typing import Any, Protocol
 
 from keepstep.transparent.loaders import rereading
@@ -11,6 +10,7 @@ from keepstep.transparent.loaders.handles import Handle
 from keepstep.transparent.loaders.pool import WorkerPool, running
 from keepstep.transparent.loaders.rereading import Rereading
 from keepstep.transparent.snapshot import SnapshotRule
+from keepstep.worker.process.output import print_own
 
 
 class DataSource(Protocol):
@@ -110,5 +110,5 @@ def after_restore() -> str | None:
     except Exception as error:  # the script gets the error too, if it still uses that loader
         doubt = f"a loader or streaming dataset could not be restarted ({error!r})"
     if doubt:
-        print(f"keepstep: warning: {doubt}", file=sys.stderr, flush=True)
+        print_own(f"keepstep: warning: {doubt}")
     return doubt or None

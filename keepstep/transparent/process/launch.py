@@ -42,6 +42,7 @@ def begin(command: Sequence[str], *, spare: bool = False) -> None:
     """Note that this process is about to run `command` as a worker."""
     global _launch
     output.tolerate_full_disk()
+    output.reserve_log()
     script_environment.note_launch()
     invocation = Invocation(tuple(command), dict(os.environ), os.getcwd())
     _launch = _Launch(os.getpid(), invocation, spare, (os.dup(1), os.dup(2)) if spare else ())

@@ -23,6 +23,7 @@ from keepstep.patching.patches import Patches
 from keepstep.transparent.checkpointing.own_checkpoints import count_updates
 from keepstep.transparent.restarting.guard import RestartGuard
 from keepstep.transparent.restarting.lookups import SetupLookups
+from keepstep.worker.process.output import print_own
 from keepstep.worker.session.startup import spare_start
 
 MIN_POLL_S = 0.5
@@ -123,10 +124,9 @@ class RestartEvidence:
             self._lookups = None
             lookups.stop()
             if lookups.first_omitted is not None:
-                print(
+                print_own(
                     f"keepstep: the setup used too many files to note them all, such as {lookups.first_omitted!r}. "
-                    "If the script resumes from one that was left out, it restarts only with --max-restarts.",
-                    file=sys.stderr,
+                    "If the script resumes from one that was left out, it restarts only with --max-restarts."
                 )
             if not lookups.is_empty():
                 arguments = (lookups, time.time_ns())
@@ -167,7 +167,7 @@ class RestartEvidence:
         # An exception would run the script's handlers, which may save. So may its handler of SIGTERM, but the
         # guard is still in force.
         clock.sleep(_END_WAIT_S)
-        print(f"keepstep: the restarted script was stopped: {text}", file=sys.stderr, flush=True)
+        print_own(f"keepstep: the restarted script was stopped: {text}")
         os._exit(1)
 
     def _report(self, event: object) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import _thread
 import os
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -19,6 +18,7 @@ from keepstep.inputs.host_memory import read_host_memory
 from keepstep.transparent.sandbox.network import guard
 from keepstep.transparent.sandbox.originals import files
 from keepstep.wire.memory.background import ThreadSetting, change_threads
+from keepstep.worker.process.output import print_own
 
 _POLL_S = 0.1
 _FIRST_TO_BE_KILLED = b"1000"
@@ -71,7 +71,7 @@ def stop(reason: str) -> None:
     with _lock:
         if _is_running:
             try:
-                print(f"keepstep: the early warm-up ends: {reason}", file=sys.stderr, flush=True)
+                print_own(f"keepstep: the early warm-up ends: {reason}")
             finally:
                 os._exit(EXIT_WARM_UP_STOPPED)
 

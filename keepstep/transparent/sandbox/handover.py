@@ -20,9 +20,14 @@ _KEPT_FLAGS = os.O_ACCMODE | os.O_APPEND | os.O_NONBLOCK | os.O_DIRECTORY | os.O
 
 
 class Handover:
-    """Lists the open files and maps while the sandbox is active. `finish` moves them once it is not."""
+    """Lists the open files and maps while the sandbox is active. `finish` moves them once it is not.
+
+    Attributes:
+        dropped: The open files that `finish` has left in the sandbox, because the job has none of that name.
+    """
 
     def __init__(self, view: View) -> None:
+        self.dropped: list[os.stat_result] = []
         self._view = view
         self._descriptors = list(self._find_descriptors())
         self._maps = list(self._find_maps())
@@ -90,7 +95,7 @@ class Handover:
                 target = self._log_of_rank(descriptor, path, expected) or path
                 _reopen(descriptor, target, found, create=target in expected)
             except FileNotFoundError:
-                pass
+                self.dropped.append(found)
             except OSError as error:
                 warnings.append(f"what the script writes to {path} is lost: {error}")
         for mapping in self._maps:

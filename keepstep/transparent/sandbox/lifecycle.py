@@ -26,6 +26,7 @@ from keepstep.transparent.sandbox.memory_maps import PrivateMaps
 from keepstep.transparent.sandbox.places import Places
 from keepstep.transparent.sandbox.recorder import HistoryBuilder
 from keepstep.transparent.sandbox.view import FileObserver, View
+from keepstep.worker.process.output import print_own
 
 # "redirect" does without the hooks of `libc/`. "overlay" is a released value, and means "auto".
 MECHANISMS = ("auto", "overlay", "redirect")
@@ -98,6 +99,7 @@ class _Sandbox:
             )
         handover = Handover(view)
         handover.keep(self._files.temporary_directories)
+        _kept_directories.extend(self._files.temporary_directories)
         if self._hooks is not None:
             self._hooks.stop()
         self._patches.remove()
@@ -110,6 +112,7 @@ class _Sandbox:
                 with contextlib.suppress(OSError):
                     os.makedirs(folder, exist_ok=True)
         warnings = handover.finish(history.written)
+        _dropped_files.extend(handover.dropped)
         self._private_maps.share()
         view.places.release()
         return warnings
@@ -117,10 +120,12 @@ class _Sandbox:
 
 _current: _Sandbox | None = None
 _history_builder: HistoryBuilder | None = None
+_kept_directories: list[str] = []
+_dropped_files: list[os.stat_result] = []
 
 
 def _log(message: str) -> None:
-    print(f"keepstep: {message}", file=sys.stderr, flush=True)
+    print_own(f"keepstep: {message}")
 
 
 def _report(message: str) -> None:
@@ -250,6 +255,21 @@ def changed_inputs() -> dict[str, int]:
 def keep_new_directories() -> list[str]:
     """Let `leave` keep the directories that only this warm-up has created, with their files. Returns them."""
     return [] if _current is None else _current.keep_new_directories()
+
+
+def kept_directories() -> Sequence[str]:
+    """Return the directories of the warm-up that `leave` has copied to the real file system."""
+    return _kept_directories
+
+
+def has_dropped(descriptor: int) -> bool:
+    """Return whether `leave` has left this open file in the sandbox, so that what is written to it is lost."""
+    return any(os.path.samestat(os.fstat(descriptor), dropped) for dropped in _dropped_files)
+
+
+def own_history() -> History | None:
+    """At or after the first commit point, return the history of this process if it has started the job."""
+    return None if _history_builder is None else _history_builder.finish()
 
 
 def why_no_step() -> str:

@@ -7,7 +7,7 @@ import functools
 import sys
 from array import array
 from collections import Counter, deque
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Iterable, Sequence, Set
 from itertools import chain
 from types import FrameType
 from typing import Any
@@ -33,6 +33,7 @@ from keepstep.transparent.snapshot.images.image import (
 from keepstep.transparent.snapshot.images.nodes import links
 from keepstep.transparent.snapshot.images.origins import assign_origins
 from keepstep.transparent.snapshot.images.pages import HEADER, ORIGINS, pack
+from keepstep.transparent.snapshot.interpreter import library_values
 from keepstep.transparent.snapshot.interpreter.process import BOOKKEEPING, ProcessState
 from keepstep.transparent.snapshot.interpreter.stack import Stack
 from keepstep.transparent.snapshot.interpreter.threads import HelperThreads
@@ -358,6 +359,10 @@ class Heap:
     def adopt(self, module: str, name: str) -> None:
         """Make a library's global (`name`) or class attribute (`Class.name`) a root. Snapshots carry the adoption."""
         self.adopted.add((module, name))
+
+    def carry(self, values: Iterable[library_values.LibraryValue]) -> None:
+        """Have later snapshots give a replacement's libraries these values."""
+        self._process.library_values = library_values.encode(values)
 
     def adopt_roots_of(self, image: Image) -> None:
         """Adopt the library globals that `image` holds, as far as this process has imported their modules."""

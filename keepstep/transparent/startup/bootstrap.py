@@ -28,6 +28,7 @@ from keepstep.transparent.restarting.service import restart_evidence
 from keepstep.transparent.startup import spare
 from keepstep.worker.process import script_runner
 from keepstep.worker.process.inputs import input_recorder
+from keepstep.worker.process.output import print_own
 from keepstep.worker.session import rank_environment
 from keepstep.worker.session.startup import spare_start
 
@@ -78,7 +79,7 @@ def _run_unprotected(why: str) -> None:
     """Report `why` if the script turns out to need transparent mode. A spare is of no use then, and exits."""
     checkpoint_start.abandon(f"transparent mode is unavailable: {why}")
     if launch.is_spare():
-        print(f"keepstep: transparent mode is unavailable: {why}", file=sys.stderr, flush=True)
+        print_own(f"keepstep: transparent mode is unavailable: {why}")
         os._exit(EXIT_WARMUP_FAILED)
     dist: Any = sys.modules.get("torch.distributed")
     original = getattr(dist, "init_process_group", None)
@@ -155,7 +156,7 @@ def main() -> None:
         run([sys.executable, "-u", *arguments])
         return
     why = f"{command[0]} is not run by {sys.executable} without interpreter options"
-    print(f"keepstep: transparent mode is unavailable: {why}", file=sys.stderr, flush=True)
+    print_own(f"keepstep: transparent mode is unavailable: {why}")
     if os.environ.pop(BOOTSTRAP_VARIABLE) == "spare":  # the other nodes must differ from this one
         os._exit(EXIT_WARMUP_FAILED)
     spare_start.execute(command)

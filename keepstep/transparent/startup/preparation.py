@@ -10,6 +10,7 @@ from typing import NoReturn
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.transparent.process import compiler_loading
 from keepstep.worker.process.local_rank import cuda_driver_is_initialized
+from keepstep.worker.process.output import print_own
 
 
 class IdlePreparation:
@@ -42,7 +43,7 @@ class IdlePreparation:
             if cuda_driver_is_initialized() and not had_driver:
                 self._give_up("it initializes the GPU driver")
             _index_libraries()
-            print("keepstep: this spare has loaded Inductor", file=sys.stderr, flush=True)
+            print_own("keepstep: this spare has loaded Inductor")
 
     def end(self) -> None:
         """Call when the spare has its rank."""
@@ -51,7 +52,7 @@ class IdlePreparation:
     def _give_up(self, reason: str) -> NoReturn:
         compiler_loading.forbid_early_loading()
         text = f"cannot load Inductor early ({reason}): this spare exits, and later ones load it in their warm-up"
-        print(f"keepstep: {text}", file=sys.stderr, flush=True)
+        print_own(f"keepstep: {text}")
         os._exit(EXIT_WARMUP_FAILED)
 
 

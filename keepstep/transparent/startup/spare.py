@@ -33,6 +33,7 @@ from keepstep.transparent.sandbox.network.ports import PrivatePorts
 from keepstep.transparent.startup.preparation import IdlePreparation
 from keepstep.wire.memory import background
 from keepstep.worker.process import local_rank, output
+from keepstep.worker.process.output import print_own
 from keepstep.worker.session import rank_environment
 from keepstep.worker.session.startup import spare_start
 
@@ -140,7 +141,7 @@ class _Spare:
         """A spare that starts during the ranks' setup has no record yet, and reads the files as they are."""
         sandbox.fetch_history()
         if reason := why_outdated(process_inputs().known, was_supplied=self._was_supplied):
-            print(f"keepstep: this spare exits, because {reason}", file=sys.stderr, flush=True)
+            print_own(f"keepstep: this spare exits, because {reason}")
             self._drills.close()
             os._exit(EXIT_OUTDATED)
 
@@ -152,7 +153,7 @@ class _Spare:
         if not self._waiter.is_early:
             if not contact.can_wait:
                 self._give_up_running_ahead(f"was about to use {contact.peer}")
-            print(f"keepstep: waiting for a rank before using {contact.peer}", file=sys.stderr, flush=True)
+            print_own(f"keepstep: waiting for a rank before using {contact.peer}")
             if threading.current_thread() is not threading.main_thread():
                 self._let_main_thread_run()
         rank_environment.await_final()
@@ -167,11 +168,9 @@ class _Spare:
 
     def _give_up_running_ahead(self, action: str) -> NoReturn:
         self._marker.touch()
-        print(
+        print_own(
             f"keepstep: the script {action} before it needed its rank: this spare exits, and "
-            "later ones wait before the script's first line",
-            file=sys.stderr,
-            flush=True,
+            "later ones wait before the script's first line"
         )
         os._exit(EXIT_RANK_READ)
 

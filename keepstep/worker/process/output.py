@@ -28,6 +28,7 @@ TOO_SLOW = "the storage was too slow"
 log_thread = FileThread("keepstep-logs")
 os.register_at_fork(after_in_child=log_thread.reset)
 _files: dict[str, _LossyFile] = {}  # by stream
+_own_file: _LossyFile | None = None
 _is_in_background = False
 
 
@@ -91,13 +92,37 @@ def _path_of(file: io.FileIO) -> str:
         return ""
 
 
+def reserve_log() -> None:
+    """Keep the standard error for `print_own`. Call it in the process that runs the script, before its first line."""
+    global _own_file
+    with contextlib.suppress(OSError):
+        _own_file = _LossyFile(os.dup(2))
+
+
+def print_own(text: str) -> None:
+    """Write one of Keepstep's lines to the worker's log.
+
+    A script may copy its console to a file of its own, by replacing `sys.stderr`, patching its `write` or redirecting
+    its descriptor. The line passes none of these.
+    """
+    if _own_file is None:
+        print(text, file=sys.stderr, flush=True)
+    else:
+        _own_file.write(f"{text}\n".encode(errors="backslashreplace"))
+
+
+def _streams() -> list[tuple[str, _LossyFile]]:
+    """Return each file, with the name of the stream whose log it writes."""
+    return [*_files.items(), *([] if _own_file is None else [("stderr", _own_file)])]
+
+
 def write_in_background(worker: int) -> None:
     """Start `log_thread`, unless that was done. A fork server must not call this, because its children would lack the thread."""
     global _is_in_background
     if _is_in_background:
         return
     _is_in_background = True
-    for stream, file in _files.items():
+    for stream, file in _streams():
         # On blocked storage, the log of a prestarted process has not been renamed yet.
         if not file.closed and re.search(rf"/(worker-{worker}|successor-of-\d+)\.{stream}$", _path_of(file)):
             # The constructor calls fstat, which on the log itself would wait for its file server.
@@ -134,7 +159,7 @@ def write_mark(stream: str, descriptor: int, line: bytes, *, closes: bool) -> No
 
 def _finish() -> None:
     if log_thread.stop(EXIT_WAIT_S):
-        for file in _files.values():
+        for _, file in _streams():
             if not file.closed:
                 file.write(b"")  # notes a loss at the log's end
             file.log = None

@@ -11,13 +11,13 @@ from __future__ import annotations
 import importlib
 import inspect
 import re
-import sys
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 
 from keepstep.patching.pytorch import SUPPORTED_RELEASES
+from keepstep.worker.process.output import print_own
 
 SUPPORTED = "2.13"  # the recommended release
 
@@ -365,7 +365,7 @@ def why_unavailable(feature: str) -> str | None:
 def supports_hot_spares() -> bool:
     """Return whether a spare can change its rank. Print a notice if it cannot."""
     if reason := why_unavailable(RERANK):
-        sys.stderr.write(f"keepstep: {reason}\n")
+        print_own(f"keepstep: {reason}")
     return reason is None
 
 

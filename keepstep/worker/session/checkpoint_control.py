@@ -36,6 +36,7 @@ from keepstep.escaping import for_terminal
 from keepstep.exit_codes import EXIT_STRANDED
 from keepstep.wire.memory.shared_memory import Phase, WorkerSegment
 from keepstep.worker.process import stop_signal
+from keepstep.worker.process.output import print_own
 
 MAX_REASON_CHARS = 2000
 MAX_CHANGE_CHARS = 500
@@ -80,7 +81,7 @@ def _log_changes(outcome: str, changes: Sequence[str]) -> tuple[str, ...]:
         for_terminal(change).encode(errors="backslashreplace").decode() for change in dict.fromkeys(changes)
     ]
     for line in lines:
-        print(f"{CHANGE_PREFIX.decode()}, {outcome}: {line}", file=sys.stderr, flush=True)
+        print_own(f"{CHANGE_PREFIX.decode()}, {outcome}: {line}")
     return tuple(
         line if len(line) <= MAX_CHANGE_CHARS else f"{line[:MAX_CHANGE_CHARS]}..."
         for line in lines[: MAX_CHANGES + 1]

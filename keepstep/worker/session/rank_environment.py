@@ -26,6 +26,7 @@ from keepstep.exit_codes import EXIT_RANK_READ
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.inputs.placement_variables import node_numbers
 from keepstep.worker.process import local_rank
+from keepstep.worker.process.output import print_own
 
 if TYPE_CHECKING:
     from keepstep.worker.session.session import Session
@@ -378,7 +379,7 @@ def set_rank_environment(rank: int, *, provisional: bool = False) -> None:
         return
     pending.finalize(rank)
     if pending.warning:
-        print(f"keepstep: warning: {pending.warning}", file=sys.stderr, flush=True)
+        print_own(f"keepstep: warning: {pending.warning}")
         pending.warning = ""
 
 

@@ -10,7 +10,6 @@ import errno
 import json
 import math
 import os
-import sys
 import time
 from functools import partial
 from pathlib import Path
@@ -21,6 +20,7 @@ from torch import Tensor
 from keepstep.core.retention import CUT_SUFFIX, OLDER_SUFFIX, report_file_limit_bytes
 from keepstep.errors import UsageError
 from keepstep.worker.process import output
+from keepstep.worker.process.output import print_own
 
 # Keys that Keepstep writes itself, or uses to tell the kinds of lines apart.
 RESERVED = frozenset({"step", "generation", "worker", "time_s", "final", "fingerprint", "resumed"})
@@ -80,9 +80,7 @@ class ReportWriter:
             return
         # The warning shares the queue, so it waits until there is room.
         if self._dropped_lines and output.log_thread.is_idle:
-            sys.stderr.write(
-                f"keepstep: {self._dropped_lines} reports of rank {rank} are lost: {output.TOO_SLOW}\n"
-            )
+            print_own(f"keepstep: {self._dropped_lines} reports of rank {rank} are lost: {output.TOO_SLOW}")
             self._dropped_lines = 0
         if not output.log_thread.run(partial(self._append_or_warn, rank, data), len(data), waits=waits):
             self._dropped_lines += 1
@@ -93,7 +91,7 @@ class ReportWriter:
         except OSError as error:
             if not self._warned:
                 self._warned = True
-                sys.stderr.write(f"keepstep: reports of rank {rank} are lost: {error}\n")
+                print_own(f"keepstep: reports of rank {rank} are lost: {error}")
 
     def _append(self, rank: int, data: bytes) -> None:
         if rank != self._rank or self._room_bytes <= 0:

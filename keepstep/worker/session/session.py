@@ -65,6 +65,7 @@ from keepstep.worker.process.cuda_graphs import is_capturing, tolerate_graph_cap
 from keepstep.worker.process.errors.error_classifier import shorten_error
 from keepstep.worker.process.errors.error_origin import at_script_line
 from keepstep.worker.process.errors.storage_errors import storage_error
+from keepstep.worker.process.output import print_own
 from keepstep.worker.process.script_hold import hold_script
 from keepstep.worker.process.standstill import sampler
 from keepstep.worker.session.checkpoint_control import CheckpointControl
@@ -233,15 +234,14 @@ class Session:
         """Return this worker's identity and position, for log lines and errors."""
         if self.machine.generation is None:  # it is starting, idle or warming up
             return f"job {self.identity.job}, worker {self.worker}"
-        return (
-            f"job {self.identity.job}, rank {self.rank}, worker {self.worker}, "
-            f"generation {self.generation_number}, step {self.machine.step_count}"
-        )
+        member = f"job {self.identity.job}, rank {self.rank}, worker {self.worker}, generation {self.generation_number}"
+        # A replacement learns the step from the state that it restores.
+        is_step_known = self.machine.step_count or self.machine.generation.fresh
+        return f"{member}, step {self.machine.step_count}" if is_step_known else member
 
     def log(self, text: str) -> None:
         """Write one line to this worker's log."""
-        sys.stderr.write(f"keepstep [{self.describe()}]: {text}\n")
-        sys.stderr.flush()
+        print_own(f"keepstep [{self.describe()}]: {text}")
 
     # ---- unsupported scripts --------------------------------------------------------------------
 

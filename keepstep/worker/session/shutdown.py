@@ -27,6 +27,7 @@ from keepstep.worker.process.errors import error_classifier
 from keepstep.worker.process.errors.error_origin import at_script_line, is_internal
 from keepstep.worker.process.errors.storage_errors import storage_error
 from keepstep.worker.process.exit_status import install_status_writer
+from keepstep.worker.process.output import print_own
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.session import Released, Session
 from keepstep.worker.session.timeouts import timeout_s
@@ -248,8 +249,7 @@ class ExitHooks:
 
     def _report_usage_error(self, error: UsageError, trace: TracebackType | None) -> None:
         text = at_script_line(str(error), trace)
-        sys.stderr.write(f"{REFUSED}{text}\n")
-        sys.stderr.flush()
+        print_own(f"{REFUSED}{text}")
         sys.stdout.flush()
         self._session.link.deliver(UsageRejected(worker=self._session.worker, message=text))
         self._session.exit_now(EXIT_USAGE)

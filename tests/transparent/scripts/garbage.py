@@ -7,17 +7,18 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+spans = weakref.WeakValueDictionary()
+
 
 class Span:
     """An object in a reference cycle, so that only the collector frees it."""
 
     open_count = 0
-    by_step = weakref.WeakValueDictionary()
 
     def __init__(self, step):
         self.root = self
         Span.open_count += 1
-        Span.by_step[step] = self
+        spans[step] = self
 
     def __del__(self):
         Span.open_count -= 1

@@ -30,4 +30,4 @@ def test_log_lines_name_a_rank_only_once_the_worker_has_joined(tmp_path):
     assert worker.describe() == "job job, worker 1"
     worker.announced = Generation(number=2, ranks=(1, 3))
     worker.join()
-    assert worker.describe() == "job job, rank 0, worker 1, generation 2, step 0"
+    assert worker.describe() == "job job, rank 0, worker 1, generation 2", "it has yet to learn the step"

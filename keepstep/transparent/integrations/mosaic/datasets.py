@@ -31,6 +31,7 @@ from keepstep.transparent.loaders import scope
 from keepstep.transparent.loaders.rules import LoaderRule
 from keepstep.transparent.loaders.shared_values import SharedValue
 from keepstep.transparent.snapshot import register_rule
+from keepstep.worker.process.output import print_own
 
 DOWNLOAD_THREADS = 2  # per iterator, as in the library
 # With the streams and the epoch, these attributes determine the order of the samples.
@@ -238,7 +239,7 @@ class EpochReader:
         dataset._unique_worker_world = dataset._unique_rank_world.detect_workers()
         world = dataset._parallel_worker_world = dataset._parallel_rank_world.detect_workers()
         if not dataset._resume_shm.get() and node_files.loaded_marker(dataset).exists():
-            print(_NOT_LOADED, file=sys.stderr)
+            print_own(_NOT_LOADED)
         epoch, offset = dataset._resume(world, dataset.next_epoch)
         dataset.next_epoch = epoch + 1
         dataset._iterations += 1

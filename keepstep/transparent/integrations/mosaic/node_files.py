@@ -21,6 +21,7 @@ import torch.distributed as dist
 from keepstep import clock
 from keepstep.transparent import sandbox
 from keepstep.transparent.sandbox import places
+from keepstep.worker.process.output import print_own
 
 LOCK_TIMEOUT_S, POLL_S = 1800.0, 0.005
 _LOCK_DIGITS = 3  # shards share 4,096 lock files
@@ -90,9 +91,7 @@ def shared_array(subject: str, version: str, compute: Callable[[], Any]) -> Any:
             incomplete.rename(path)
         except OSError as error:
             incomplete.unlink(missing_ok=True)
-            print(
-                f"keepstep: warning: each loader worker shuffles, as {path} failed: {error}", file=sys.stderr
-            )
+            print_own(f"keepstep: warning: each loader worker shuffles, as {path} failed: {error}")
         return array
 
 

@@ -20,6 +20,7 @@ from keepstep.transparent.external.api import ExternalResource
 from keepstep.transparent.external.binding import WHY_LEFT_OUT
 from keepstep.transparent.integrations.wandb import silence, transaction_log
 from keepstep.transparent.snapshot import SnapshotRule, register_rule
+from keepstep.worker.process.output import print_own
 
 # How long a row may stay in the service: until the log is flushed, or until it is uploaded.
 OFFLINE_WINDOW_S, ONLINE_WINDOW_S = 5.0, 60.0
@@ -64,7 +65,7 @@ class _Run:
             if following_s > oldest_s and not self.has_overflowed:
                 self.has_overflowed = True
                 with contextlib.suppress(OSError):
-                    print(_OVERFLOW, file=sys.stderr, flush=True)
+                    print_own(_OVERFLOW)
             self.recent_bytes -= len(self.recent.popleft()[3])
 
 

@@ -38,6 +38,7 @@ class _Function:
         initial: The graphs that it had at the first capture.
         graph: The graph that was used last.
         is_steady: Whether a graph of the same kind was used in the step before.
+        was_steady: The same for the step before.
         is_dynamic: Whether `sizes` has a dynamic one.
         is_in_warm_up: Whether it was compiled before the first capture, so that a warm-up compiles it too.
     """
@@ -49,16 +50,17 @@ class _Function:
     initial: set[str]
     graph: str = _LATEST
     is_steady: bool = True
+    was_steady: bool = True
     is_dynamic: bool = False
     is_in_warm_up: bool = False
 
-    def may_round_differently(self, key: FunctionKey) -> bool:
+    def may_round_differently(self, key: FunctionKey, *, is_steady: bool) -> bool:
         """Return whether a replacement that takes on these sizes may get another graph than the one in use."""
         if not self.is_dynamic:
             return False
         if _is_closure(key) and not self.is_in_warm_up:
             return True
-        if not self.is_steady or self.graph == _OTHER:
+        if not is_steady or self.graph == _OTHER:
             return True
         # The first sizes that a dynamic graph is compiled for decide how it splits its work among threads.
         torch = sys.modules["torch"]
@@ -105,14 +107,20 @@ class CompilerState:
         return self._sizes, pack(uses)
 
     def why_unverified(self) -> str | None:
-        """Return what `unverified` would be after a restore of the last capture, or None."""
+        """Return what `unverified` would be after a restore of the last capture, or None.
+
+        A single change of graph is left out. It concerns one snapshot, and is over before a user could read of it.
+        """
         if not self._is_readable:
             return _UNKNOWN
         if not self._changed:
             return None
-        return _reason(
-            [key for key, function in self._changed.items() if function.may_round_differently(key)]
-        )
+        uncertain = [
+            key
+            for key, function in self._changed.items()
+            if function.may_round_differently(key, is_steady=function.is_steady or function.was_steady)
+        ]
+        return _reason(uncertain)
 
     def _update(self, *, is_first: bool) -> None:
         codes = _compiled_codes()
@@ -152,7 +160,7 @@ class CompilerState:
                 function.graph = graph
                 function.is_steady = is_steady
                 _restore_sizes(key, function, sizes)
-                if function.may_round_differently(key):
+                if function.may_round_differently(key, is_steady=is_steady):
                     uncertain.append(key)
         self._encode_sizes()
         self.unverified = _reason(uncertain) or ""
@@ -210,7 +218,9 @@ def _note_use(function: _Function) -> None:
     # A step may use as many graphs as the first did, for example one for each layer that shares the function.
     if used := set(_graphs(function.code)[: len(function.initial) or 1]):
         graph = _LATEST if used <= function.latest else _INITIAL if used <= function.initial else _OTHER
-        function.graph, function.is_steady = graph, graph == function.graph
+        function.was_steady = function.is_steady
+        function.is_steady = graph == function.graph
+        function.graph = graph
 
 
 def _graphs(code: CodeType | None) -> list[str]:

@@ -11,6 +11,7 @@ from typing import Any
 from keepstep.transparent.process.script_environment import ScriptEnvironment
 from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.images.nodes import edges
+from keepstep.transparent.snapshot.interpreter import library_values
 from keepstep.transparent.snapshot.interpreter.compiler import CompilerState
 from keepstep.transparent.snapshot.interpreter.settings import LogLevels, NativeSettings
 from keepstep.transparent.snapshot.kinds.base import Scope
@@ -22,14 +23,20 @@ BOOKKEEPING = "keepstep.bookkeeping"
 #: The root that holds the working directory and the variables that the setup has set.
 SETUP_ENVIRONMENT = "<environment of the setup>"
 _TRAINING_ENVIRONMENT = "<environment of training>"
+_LIBRARY_VALUES = "<values of libraries>"
 _UNKNOWN_HOOKS = 1 << 30  # more than the process that wrote a snapshot without the counter has registered
 
 
 class ProcessState:
-    """Captures and restores that state. The first capture marks the end of the setup."""
+    """Captures and restores that state. The first capture marks the end of the setup.
+
+    Attributes:
+        library_values: A result of `library_values.encode`.
+    """
 
     def __init__(self) -> None:
         self.compiler = CompilerState()
+        self.library_values = library_values.encode(())
         self._settings: NativeSettings | None = None
         self._log_levels: LogLevels | None = None
         self._environment: ScriptEnvironment | None = None
@@ -44,6 +51,7 @@ class ProcessState:
             # A process on another node keeps some values of its own, so these need not stay equal.
             SETUP_ENVIRONMENT: Scope(BOOKKEEPING, {"assignments": from_setup}),
             _TRAINING_ENVIRONMENT: Scope(BOOKKEEPING, {"assignments": from_training}),
+            _LIBRARY_VALUES: Scope(BOOKKEEPING, {"assignments": self.library_values}),
             "<settings>": self._settings.capture(),
         }
         # If a variable holds the context, that must remain the thread's. An asyncio task may hold it for a while too.
@@ -100,3 +108,6 @@ class ProcessState:
             return build(image.table[roots[label][0]].children[0]) if label in roots else None
 
         self._environment.restore(stored(SETUP_ENVIRONMENT), stored(_TRAINING_ENVIRONMENT))
+        # A library's variable that has changed since is adopted, and its restore comes later.
+        if (values := stored(_LIBRARY_VALUES)) is not None:
+            self.library_values = library_values.restore(values)

@@ -24,6 +24,7 @@ from keepstep.worker.process import mode
 from keepstep.worker.process.inputs import setup_inputs
 from keepstep.worker.process.inputs.setup_inputs import CONFIGURATION_SUFFIXES, GENERATED, SetupInputs
 from keepstep.worker.process.inputs.setup_recorder import SetupListener, setup_recorder
+from keepstep.worker.process.output import print_own
 
 MAX_FILES = 1000
 _MAX_LISTED_NAMES = 100_000
@@ -215,7 +216,7 @@ class InputRecorder(SetupListener):
     def _report_limit(self, name: str) -> None:
         if self._is_complete:
             text = f"the setup reads over {MAX_FILES} small files: a resume will not notice changes in {name} and others"
-            print(f"keepstep: {text}", file=sys.stderr, flush=True)
+            print_own(f"keepstep: {text}")
         self._is_complete = False
 
 

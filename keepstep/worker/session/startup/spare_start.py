@@ -36,6 +36,7 @@ from keepstep.worker.process import local_rank, mode, script_runner
 from keepstep.worker.process.connections.agent_client import HANDSHAKE_TIMEOUT_S, Identity
 from keepstep.worker.process.errors.storage_errors import storage_error
 from keepstep.worker.process.inputs import input_recorder
+from keepstep.worker.process.output import print_own
 from keepstep.worker.session.rank_environment import guard_rank_variables, set_rank_environment
 
 RECONNECT_S = 0.2
@@ -57,15 +58,9 @@ def _await_identity(while_idle: Callable[[], None] = lambda: None) -> Identity:
     if descriptor is not None and "KEEPSTEP_WORKER" not in os.environ:
         with open(int(descriptor), "rb") as pipe:
             if not _is_readable(pipe.fileno(), 0) and local_rank.cuda_driver_is_initialized():
-                print(
-                    "keepstep: exiting: the script has opened a GPU that a rank is using",
-                    file=sys.stderr,
-                    flush=True,
-                )
+                print_own("keepstep: exiting: the script has opened a GPU that a rank is using")
                 os._exit(EXIT_RANK_READ)
-            print(
-                "keepstep: this process was prestarted, and waits for its slot", file=sys.stderr, flush=True
-            )
+            print_own("keepstep: this process was prestarted, and waits for its slot")
             while not _is_readable(pipe.fileno(), IDLE_POLL_MS):
                 while_idle()
             # A child of the agent that waits for storage before it executes its program keeps the pipe open.
@@ -209,14 +204,14 @@ class RankWaiter:
         return None
 
     def _exit(self, reason: str, status: int) -> NoReturn:
-        print(f"keepstep: spare worker {self._identity.worker} exits: {reason}", file=sys.stderr, flush=True)
+        print_own(f"keepstep: spare worker {self._identity.worker} exits: {reason}")
         self._segment.exit_status = status
         os._exit(status)
 
 
 def wait_for_rank() -> int:
     """Report this worker as a spare and block until it has a rank. Exits the process if it will never get one."""
-    print("keepstep: the rank is needed before keepstep.init(): waiting for one", file=sys.stderr, flush=True)
+    print_own("keepstep: the rank is needed before keepstep.init(): waiting for one")
     return RankWaiter().wait()
 
 

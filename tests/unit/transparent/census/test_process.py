@@ -96,13 +96,30 @@ def test_each_function_continues_with_the_graph_that_the_lost_rank_used(tmp_path
             just_changed(torch.zeros(7 if step == 5 else 48))
             commit()
         functions = short_batch, evaluated, only_evaluated
-        reason = heap.assumptions.unverified or heap.why_unverified()
-        report(([int(function(torch.zeros(48))[0]) for function in functions], reason))
+        report(([int(function(torch.zeros(48))[0]) for function in functions], heap.assumptions.unverified))
         """,
     )
     assert restored[0] == original[0] == [1, 0, 1]
     assert restored[1].startswith("torch.compile had compiled just_changed again")
-    assert original[1] == restored[1], "the status must give the incident's reason beforehand"
+
+
+@pytest.mark.extended
+def test_status_gives_the_reason_of_a_restore_with_dynamic_sizes_beforehand(tmp_path):
+    original, restored = outcomes(
+        tmp_path,
+        """
+        import torch
+        torch.set_num_threads(2)
+        @torch.compile(backend="eager")
+        def short_batch(x): return x * 2
+        for step in range(6):
+            short_batch(torch.zeros(7 if step == 2 else 48))
+            commit()
+        report((heap.why_unverified(), heap.assumptions.unverified))
+        """,
+    )
+    assert original[0] == restored[1]
+    assert original[0].startswith("torch.compile had compiled short_batch again")
 
 
 def test_decimal_context_that_an_asyncio_task_holds_does_not_fail_a_drill():

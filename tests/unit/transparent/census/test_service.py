@@ -1,13 +1,16 @@
 """The census against a real heap, with libraries that are defined by their source text."""
 
+import os
 import sys
+import tempfile
 import textwrap
 import types
 
 import pytest
 import torch
 
-from keepstep.transparent.census import exemptions, inventory, service
+from keepstep.transparent import notices
+from keepstep.transparent.census import exemptions, inventory, service, streams
 from keepstep.transparent.census.service import Census
 from keepstep.transparent.integrations import catalog
 from keepstep.transparent.snapshot import Heap
@@ -479,3 +482,37 @@ def test_constants_of_a_library_are_not_adopted_for_the_script(rank):
     rank.held += [library.LOOPBACK, library.is_available()]
     rank.commit(2)
     assert rank.census.passed and not rank.adopted
+
+
+class Copy:
+    """A library's wrapper of the console."""
+
+    def __init__(self, *targets):
+        self.targets = targets
+
+
+@pytest.fixture
+def log(tmp_path, monkeypatch):
+    monkeypatch.setattr(streams, "is_user_class", lambda cls: False)
+    monkeypatch.setattr(notices, "_notices", [])
+    with open(tmp_path / "console.log", "w") as file:
+        yield file
+
+
+def test_standard_stream_is_adopted_only_while_it_leads_to_a_log(rank, monkeypatch, log):
+    monkeypatch.setattr(sys, "stdout", Copy(log))
+    rank.commit(2)
+    assert ("sys", "stdout") in rank.heap.adopted
+
+    with open(os.devnull, "w") as nowhere:
+        monkeypatch.setattr(sys, "stdout", Copy(nowhere))
+        rank.commit()
+    assert ("sys", "stdout") not in rank.heap.adopted
+
+
+def test_standard_stream_that_cannot_be_captured_names_its_log(rank, monkeypatch, log):
+    with tempfile.TemporaryFile() as unnamed:
+        monkeypatch.setattr(sys, "stdout", Copy(log, unnamed))
+        rank.commit(3)
+    assert rank.census.passed
+    assert [f"sys.stdout writes to {log.name}" in notice for notice in notices._notices] == [True]

@@ -2,7 +2,7 @@
 
 import gc
 import os
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -142,7 +142,7 @@ def test_a_recording_that_grows_too_large_before_the_rollout_is_dropped(aimed):
 
 
 def test_the_rollout_that_follows_that_of_the_warm_up_is_no_evidence(rank):
-    rank.source._tapped = tapped = Mock(segment_kinds=set(), awaited_kind=None)
+    rank.source._tapped = tapped = MagicMock(segment_kinds=set(), awaited_kind=None)
     tapped.drill.clock.spent_s = 0.0
     rank.run([10, 0.1, 0.1, 10])
     assert not tapped.segment_kinds

@@ -1,0 +1,182 @@
+"""Finds the values that a library's setup fills differently in each process, such as the name of the run's folder.
+
+They never change, so the census would not adopt them, and a replacement would keep those of its warm-up. But many
+values must differ between processes, such as host names, ports and temporary folders. So a value is taken from the
+rank only on evidence: it names a file or folder that the setup has created, or it holds the time of the setup.
+"""
+
+from __future__ import annotations
+
+import gc
+import io
+import os
+import re
+import socket
+import tempfile
+import time
+import uuid
+from collections import deque
+from collections.abc import Iterator
+from typing import Any
+
+from keepstep.transparent import notices
+from keepstep.transparent.census import objects
+from keepstep.transparent.census.inventory import LibraryInventory
+from keepstep.transparent.census.objects import CensusKind
+from keepstep.transparent.census.watches import Variable
+from keepstep.transparent.sandbox import kernel, paths
+from keepstep.transparent.sandbox.history import History
+from keepstep.transparent.snapshot.interpreter.library_values import (
+    VALUE_TYPES,
+    LibraryValue,
+    Step,
+    steps_from,
+    text_of,
+)
+from keepstep.transparent.snapshot.modules import find
+
+MAX_VALUES = 1000
+MAX_SEARCHED_OBJECTS = 20_000  # for each variable
+_MAX_TEXT_CHARS = 1024
+_MIN_ID_CHARS = 6
+_CLOCK_SLACK_NS = 60 * 10**9  # another rank may have started earlier, and a file server has its own clock
+_MAX_SETUP_S = 6 * 3600  # the part of a longer setup in which libraries start
+# A time counts only with a part of its date. Six digits alone could be those of a port or an address.
+_TIME_FORMATS = ("%d%H%M%S", "%y%m%d%H%M")
+_STAMP_DIGITS = (8, 10)
+_SEPARATOR = re.compile(r"(?<=\d)[-_:./ T]+(?=\d)")
+_DIGITS = re.compile(r"\d{8,}")
+_DIGIT = re.compile(r"\d")
+_ADDRESS = re.compile(r"\d+(\.\d+){3}")
+# Version 4 of a UUID. Other hexadecimal names are often checksums, which are equal in all processes.
+_RANDOM_ID = re.compile(r"\b[\da-f]{8}-?[\da-f]{4}-?4[\da-f]{3}-?[89ab][\da-f]{3}-?[\da-f]{12}\b")
+# A script may have pointed their descriptors at a log of its own.
+_STANDARD_STREAMS = (Variable("sys", "__stdout__"), Variable("sys", "__stderr__"))
+_UNREACHABLE = (
+    "{variable} holds {text!r}, which another process would name differently, in a place that Keepstep cannot set. "
+    "After a recovery, the library uses the replacement's own name, whose files may not exist. Give the run a fixed name"
+)
+_TOO_MANY = (
+    f"libraries hold over {MAX_VALUES} names from their setup, such as in {{variable}}. "
+    "A replacement keeps its own for the rest. Give the run a fixed name"
+)
+
+
+class SetupTraces:
+    """What the setup of this process has left: the names of its files, and the time in which it ran."""
+
+    def __init__(self, history: History) -> None:
+        self._began_s = history.started_ns // 10**9
+        self._ended_s = time.time()
+        seconds = range(self._began_s, int(min(self._ended_s, self._began_s + _MAX_SETUP_S)) + 1)
+        self._stamps = {stamp for second in seconds for stamp in _stamps_of(second)}
+        created = [
+            path
+            for path in (*history.directories, *history.written)
+            if not _is_temporary(path) and _may_be_new(path, history.started_ns)
+        ]
+        self._names = set(map(os.path.basename, created))
+        self._joined_names = "\0".join(self._names)
+        self._digits_of_names = _SEPARATOR.sub("", self._joined_names)
+        self._own_ids = "\0".join([socket.gethostname(), str(os.getpid()), *os.environ.values()])
+
+    def shows(self, value: Any) -> bool:
+        """Return whether the setup has made `value`, which has one of `VALUE_TYPES`."""
+        cls = type(value)
+        if cls is int:  # often a seed, or the id of a run
+            return any(
+                self._began_s * unit <= value <= self._ended_s * unit for unit in (1, 10**3, 10**6, 10**9)
+            )
+        if (
+            cls is float
+        ):  # often the start of a process or the age of a file, which must stay the replacement's
+            is_recent = self._began_s <= value <= self._ended_s
+            return is_recent and any(stamp in self._digits_of_names for stamp in _stamps_of(int(value)))
+        if cls is uuid.UUID:
+            return value.hex[:8] in self._joined_names
+        if (text := text_of(value)) is None or len(text) > _MAX_TEXT_CHARS:
+            return False
+        if self.has_time(text):
+            return True
+        if cls is not str or os.sep in text:
+            return not self._names.isdisjoint(text.split(os.sep))
+        return self._is_id_in_name(text)
+
+    def has_time(self, text: str) -> bool:
+        return any(
+            digits[start : start + length] in self._stamps
+            for digits in _DIGITS.findall(_SEPARATOR.sub("", text))
+            for length in _STAMP_DIGITS
+            for start in range(len(digits) - length + 1)
+        )
+
+    def _is_id_in_name(self, text: str) -> bool:
+        """The name of a log may also include what describes the node or the process."""
+        return (
+            len(text) >= _MIN_ID_CHARS
+            and text in self._joined_names
+            and _DIGIT.search(text) is not None
+            and text not in self._own_ids
+            and _ADDRESS.search(text) is None
+        )
+
+
+def _stamps_of(second: int) -> list[str]:
+    times = (time.localtime(second), time.gmtime(second))
+    return [str(second), *(time.strftime(form, moment) for form in _TIME_FORMATS for moment in times)]
+
+
+def _is_temporary(path: str) -> bool:
+    folder = paths.enclosing(path, ("/dev/shm", os.path.realpath(tempfile.gettempdir())))
+    return folder is not None and not paths.within(os.getcwd(), folder)
+
+
+def _may_be_new(path: str, started_ns: int) -> bool:
+    """A setup also makes sure of folders that exist, such as /tmp. Not every file system has birth times."""
+    if any(paths.within(folder, path) for folder in (tempfile.gettempdir(), os.path.expanduser("~"))):
+        return False
+    return (kernel.birth_time_ns(path) or started_ns) >= started_ns - _CLOCK_SLACK_NS
+
+
+def find_setup_values(inventory: LibraryInventory, history: History) -> list[LibraryValue]:
+    """Return the values that a replacement should take from this rank. Those that it cannot take get a notice."""
+    traces = SetupTraces(history)
+    holders = inventory.holders_of(VALUE_TYPES, traces.shows)
+    for variable in _STANDARD_STREAMS:
+        if type(stream := find(*variable)) is io.TextIOWrapper and traces.shows(stream):
+            holders[variable] = [stream]
+    found: list[LibraryValue] = []
+    for variable, values in holders.items():
+        unreached = {id(value): value for value in values}
+        for route, value in _routes(find(*variable), set(unreached)):
+            if len(found) == MAX_VALUES:
+                notices.add(_TOO_MANY.format(variable=variable))
+                return found
+            # A path's own strings are replaced with it.
+            for part in (value, *gc.get_referents(value, *gc.get_referents(value))):
+                unreached.pop(id(part), None)
+            found.append(LibraryValue(*variable, route, type(value).__name__, text_of(value) or ""))
+        # A constant name, such as that of the output folder, is the same in the replacement.
+        for text in (text_of(value) or "" for value in unreached.values()):
+            if os.sep in text and (traces.has_time(text) or _RANDOM_ID.search(os.path.basename(text))):
+                notices.add(_UNREACHABLE.format(variable=variable, text=text))
+                break
+    return found
+
+
+def _routes(start: object, wanted: set[int]) -> Iterator[tuple[tuple[Step, ...], object]]:
+    """Yield each place under `start` that holds an object with one of the `wanted` ids, and that object."""
+    pending: deque[tuple[tuple[Step, ...], object]] = deque([((), start)])
+    seen: set[int] = set()
+    kinds: dict[type, CensusKind] = {}
+    while pending and len(seen) < MAX_SEARCHED_OBJECTS:
+        route, obj = pending.popleft()
+        if id(obj) in wanted:
+            yield route, obj
+            continue
+        cls = type(obj)
+        if cls not in kinds:
+            kinds[cls], _ = objects.classify(cls)
+        if kinds[cls] is not CensusKind.SKIPPED and id(obj) not in seen:
+            seen.add(id(obj))
+            pending.extend(((*route, step), part) for step, part in steps_from(obj))
