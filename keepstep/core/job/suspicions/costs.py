@@ -14,6 +14,7 @@ from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import Worker
 from keepstep.core.state.suspicions import SuspectKey
 from keepstep.core.timeouts import GLOO_TIMEOUT_S, MAX_TIMEOUT_S
+from keepstep.core.worker.standstill import QUIET_S
 
 USUAL_COPY_BYTES_PER_S = 1e9
 
@@ -39,7 +40,13 @@ def recovery_s(state: JobState, ranks: int) -> float:
     restore_s = state.recovery.measured.restore_s
     if restore_s is None:
         restore_s = state.protection.replicas.workload.state_bytes / USUAL_COPY_BYTES_PER_S
-    return _preparation_s(state, ranks) + restore_s + reconnect_s(state)
+    return _exits_s(state) + _preparation_s(state, ranks) + restore_s + reconnect_s(state)
+
+
+def _exits_s(state: JobState) -> float:
+    """On GPUs, the kill of a rank and then the survivors' abort each wait until the collectives stand still."""
+    uses_nccl = state.suspicions.nccl_retries_s > 0
+    return 2 * QUIET_S if uses_nccl else 0.0
 
 
 def setup_s(state: JobState) -> float:

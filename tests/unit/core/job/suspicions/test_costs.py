@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from keepstep.core.events import StateDescribed, StateReceived, WorkerIdle
+from keepstep.core.events import ScriptTimeoutsChanged, StateDescribed, StateReceived, WorkerIdle
 from keepstep.core.job.suspicions.costs import recovery_s
 from keepstep.core.state.recovery import MeasuredRecovery
 from keepstep.core.timeouts import Workload
@@ -35,6 +35,13 @@ def test_estimate_leaves_out_the_imports_of_idle_spares(start, workload, ranks, 
     state = start().machine.state
     state.protection.replicas.workload = workload
     assert recovery_s(state, ranks) == expected_s
+
+
+def test_estimate_includes_the_waits_before_exits_on_gpus():
+    job = training()
+    job.machine.state.protection.replicas.workload = SLOW_START
+    job.send(ScriptTimeoutsChanged(worker=0, timeout_s=600.0, nccl_retries_s=37.0))
+    assert recovery_s(job.machine.state, 1) == 62
 
 
 def test_hot_spare_needs_no_setup():

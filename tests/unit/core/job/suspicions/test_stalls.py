@@ -103,7 +103,7 @@ def test_timeout_reconnects_ranks_that_are_all_blocked(config, limit_s):
 
 @pytest.mark.parametrize(
     ("config", "startup_s", "limit_s"),
-    [({}, 10.0, 37.0), ({}, 200.0, 200.0), ({"stall_timeout_s": 5.0}, 200.0, 5.0)],
+    [({}, 10.0, 37.0), ({}, 200.0, 202.0), ({"stall_timeout_s": 5.0}, 200.0, 5.0)],
 )
 def test_stalled_gpu_gets_the_time_of_a_recovery_and_of_nccls_retries(config, startup_s, limit_s):
     job = with_shards("aa", **config)
