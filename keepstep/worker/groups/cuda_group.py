@@ -97,7 +97,9 @@ class NcclGroup:
         self._timeout = OPERATION_TIMEOUT
         self.has_pair_communicators = True
         self.backend: Any = None  # has the communicator of all ranks
-        self.in_rendezvous = self.connecting = False
+        self.in_rendezvous = False
+        self.rendezvous_count = 0
+        self.connecting = False
         self.needs_eager_setup = request.needs_eager_setup(gloo.size())
         self.has_batched_sends = False  # or other sends on the communicator of all ranks
         self._connected: set[str] = set()
@@ -435,6 +437,7 @@ class NcclGroup:
 
     def _rendezvous(self, connections: list[tuple[str, int]], timeout_s: float = MAX_TIMEOUT_S) -> None:
         """Wait for the peers, like a collective: until they arrive or the generation is aborted."""
+        self.rendezvous_count += 1
         self.in_rendezvous = True
         try:
             self._meet(dict(connections), timeout_s)

@@ -29,3 +29,11 @@ def test_hung_rank_is_replaced_once(stub, tmp_path, plan):
     totals = Counter()
     HangCampaign(plan, tmp_path / "job", totals, print).run()
     assert totals["identical"] == 1 and totals["faults"] == len(plan.hangs), totals
+
+
+@pytest.mark.timeout(600)
+def test_hang_before_the_first_collective_of_a_recovery_ends_the_job(stub, tmp_path):
+    totals = Counter()
+    plan = HangPlan("fsdp", (Hang(RECURS, "sleep", "loader", 1),), "cuda")
+    HangCampaign(plan, tmp_path / "job", totals, print).run()
+    assert totals["identical"] == totals["faults"] == 1, totals

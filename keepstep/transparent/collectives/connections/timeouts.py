@@ -23,8 +23,10 @@ from keepstep.transparent.collectives.groups import GroupTable
 from keepstep.transparent.collectives.operations.calls import MESSAGES
 from keepstep.transparent.collectives.operations.log import CollectiveLog
 from keepstep.wire.memory.shared_memory import WorkerSegment
+from keepstep.worker.groups.cuda_group import NcclGroup
 
 COMMIT_BARRIER, NEW_GROUP = "the commit barrier", "new_group()"
+FIRST_CALL = "the first call"
 
 
 class Wait(NamedTuple):
@@ -96,6 +98,12 @@ class TimeoutClock:
             waits.append(Wait(*blocked_in, limit_of(blocked_in[0]), position))
         waits += [
             Wait(one.group, one.name, limit_of(one.group), one.number) for one in self._direct.poll(link)
+        ]
+        # The first call on a communicator waits for its members before it is launched, also after each recovery.
+        waits += [
+            Wait(key, FIRST_CALL, limit_of(key), (position, inner.rendezvous_count))
+            for key, inner in list(link.inners.items())
+            if isinstance(inner, NcclGroup) and inner.in_rendezvous
         ]
         with self._log.lock:
             for channel in self._log.channels.values():

@@ -20,6 +20,7 @@ from tests.integration.checkpointed_jobs import CheckpointedJob
 from tests.integration.jobs import environment
 
 SCRIPT = Path(__file__).parent / "scripts" / "train.py"
+PREFETCHED_BATCHES = 2
 LIMIT_PER_HANG_S = 240.0  # a longer wait counts as one without an end
 # After a recovery, no timeout runs for as long as `communicator`. Its default would only make the campaign longer.
 OPTIONS = ("--spares", "1", "--timeouts", "communicator=10")
@@ -64,7 +65,7 @@ class HangCampaign:
         incidents = job.ledger("incident_closed")
         assert not any(incident["steps_lost"] for incident in incidents), job.output
         blamed = [
-            (victim["step"], victim["rank"])
+            (_planned_step(hangs, victim["step"]), victim["rank"])
             for incident in incidents
             for victim in incident["victims"]
             if victim["cause"] == "suspicion"
@@ -86,9 +87,11 @@ class HangCampaign:
         if any(hang.place != "loader" and hang.kind != "GIL" for hang in hangs.values()):
             assert "in hang_forever" in job.output, job.output
         if last_step is not None:
-            assert job.notes("saved")[-1]["step"] == last_step, job.output
+            hung_step = incidents[-1]["victims"][-1]["step"]
+            assert _planned_step(hangs, hung_step) == last_step, job.output
+            assert job.notes("saved")[-1]["step"] == hung_step, job.output
             reason = job.ledger("end")[0]["reason"]
-            assert reason.startswith(f"rank {hangs[last_step].rank} hung at step {last_step}"), reason
+            assert reason.startswith(f"rank {hangs[last_step].rank} hung at step {hung_step}"), reason
 
     def _baseline(self) -> str:
         # fmt: off
@@ -108,6 +111,14 @@ class HangCampaign:
         )
         assert done.returncode == 0, f"the baseline failed:\n{done.stderr}"
         return done.stdout
+
+
+def _planned_step(hangs: dict[int, Hang], step: int) -> int:
+    """A loader worker that holds the GIL also keeps back the batches that it has prefetched."""
+    for planned, hang in hangs.items():
+        if (hang.place, hang.kind) == ("loader", "GIL") and planned - PREFETCHED_BATCHES <= step < planned:
+            return planned
+    return step
 
 
 def _digests_in(printed: str) -> list[str]:
