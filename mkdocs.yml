@@ -134,6 +134,7 @@ nav:
   - Checkpoints in detail:
       - reference/checkpoints/saving.md
       - reference/checkpoints/resuming.md
+      - reference/checkpoints/script-files.md
       - reference/checkpoints/resume-changes.md
       - reference/checkpoints/exporting.md
   - GPUs in detail:

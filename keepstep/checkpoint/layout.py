@@ -17,6 +17,8 @@ ABANDONED = "ABANDONED"  # an empty file: training went on without this checkpoi
 SUMS = "SHA256SUMS"
 DCP_METADATA = ".metadata"
 DCP_METADATA_CLAIM = ".metadata.claim"
+UNDO_LOG = "undo-log"  # beside the checkpoints: what the script has done to its files
+SET_ASIDE = "set-aside"  # beside the checkpoints: the script's files that a resume has taken away
 TRIAL_PREFIX = ".keepstep-trial-"  # beside the checkpoints, while a node tries the directory
 
 _MARKER_PREFIX = ".keepstep-"
@@ -79,6 +81,14 @@ def _marker(path: Path) -> Path:
 def is_own_directory(path: Path) -> bool:
     """Return whether Keepstep created this directory under this name. It deletes no others."""
     return not os.path.islink(path) and os.path.lexists(_marker(path))
+
+
+def created_ns(path: Path) -> int | None:
+    """Return when Keepstep began the checkpoint at `path`, or None if there is none that it may delete."""
+    try:
+        return os.lstat(_marker(path)).st_mtime_ns
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return None
 
 
 def has_checkpoint_files(path: Path) -> bool:

@@ -41,6 +41,7 @@ from keepstep.transparent.capture import NO_INPUTS, CommitPoint, StepInputs
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.collectives.graphs import graph_table
 from keepstep.transparent.integrations import catalog
+from keepstep.transparent.journal import service as journal_service
 from keepstep.transparent.process import cpython, launch
 from keepstep.transparent.restarting.service import restart_evidence
 from keepstep.transparent.takeover.warmup import Restored
@@ -329,6 +330,7 @@ def install(factory: ObserverFactory = _start_worker) -> None:
         torch_patches.remove()
         raise ProtectionError(f"PyTorch {torch.__version__} cannot be patched: {error!r}") from error
     _hooks = hooks
+    atexit.register(journal_service.at_exit)
     if not sandbox.active():
         sandbox.record_start()
     if native.notice:

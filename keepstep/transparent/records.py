@@ -92,6 +92,7 @@ class CommitRecord:
         segment_history: The rank's encoded `SegmentHistory`.
         outputs: The pages of the rank's `CommittedOutput`, if it has lately written to shared storage.
         rereading_s: About how long a restore would read data again.
+        undo: The rank's encoded `UndoState`, in a job with checkpoints.
     """
 
     state: CommitState
@@ -101,6 +102,7 @@ class CommitRecord:
     segment_history: str = ""
     outputs: tuple[bytes, ...] = ()
     rereading_s: float = 0.0
+    undo: bytes = b""
 
 
 class RecordCodec:
@@ -138,6 +140,7 @@ class RecordCodec:
             "first_heaps": {site: pages.add_all(heap) for site, heap in route.first_heaps.items()},
             **({"identity": pages.add(record.identity)} if record.identity else {}),
             **({"outputs": pages.add_all(record.outputs)} if record.outputs else {}),
+            **({"undo": pages.add(record.undo)} if record.undo else {}),
             "sizes": [len(page) for page in pages.pages],
         }
         contents["groups"] = groups = self._group(pages.pages)
@@ -225,6 +228,7 @@ class RecordCodec:
             contents.get("segment_history", ""),
             tuple(pages[number] for number in contents.get("outputs", ())),
             rereading_s=contents.get("rereading_s", 0.0),
+            undo=pages[contents["undo"]] if "undo" in contents else b"",
         )
 
     def _journal(self, data: bytes, at: int) -> tuple[bytes, ...]:

@@ -25,6 +25,7 @@ from keepstep.transparent.checkpointing.contents import StoredTensors
 from keepstep.transparent.checkpointing.libraries import held_libraries
 from keepstep.transparent.checkpointing.mirror_copy import MIRROR, stored_mirror
 from keepstep.transparent.checkpointing.parts import record_codec
+from keepstep.transparent.checkpointing.script_files import ScriptFiles
 from keepstep.transparent.checkpointing.start import StoredRank, with_advice
 from keepstep.transparent.collectives.store import default_store
 from keepstep.transparent.journal.lost_output import why_saved_output_is_lost
@@ -38,6 +39,7 @@ from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import decode, is_user_module
 from keepstep.transparent.snapshot.images.image import without_data
+from keepstep.transparent.snapshot.type_rules import files as file_rules
 from keepstep.transparent.takeover.recovery import RecoveryThread
 from keepstep.transparent.takeover.sequence import StateSource, leave_sandbox
 from keepstep.transparent.takeover.warmup import WarmUp
@@ -94,6 +96,7 @@ class Resumption(StateSource):
         record = record_codec(stored.key, stored.header.rank).decode(stored.record)
         if lost_output := why_saved_output_is_lost(record.outputs):
             self.mark_inexact(lost_output)
+        self._files = ScriptFiles(session, stored, record.undo)
         # The clocks were set before the script's first line. From the saved reading, a restore would count the queue.
         state = dataclasses.replace(record.state, clocks=clocks.read())
         route = dataclasses.replace(record.route, files=stored.history)
@@ -141,10 +144,15 @@ class Resumption(StateSource):
         self._removed_settings = resumed.removed_settings
         self._other_changed_files = resumed.other_changes
         self._inexact_reasons += resumed.data_changes[:_MAX_LISTED]
+        with self._restarting_on_error():
+            self._files.undo()
         leave_sandbox(self._session)
+        self._files.report()
+        file_rules.on_longer_file = self._files.restore_longer_file
 
     def load_tensors(self, optimizer: Optimizer) -> MirrorSource | None:
         """Read the tensors, and connect to the other ranks."""
+        file_rules.on_longer_file = None
         self._check_identity()  # the restore has imported the libraries that the script needed later
         mirror = self._read_tensors()
         self._connect(*self._settle_changes(optimizer))
@@ -161,6 +169,7 @@ class Resumption(StateSource):
         if reasons := "; ".join(filter(None, (*self._inexact_reasons, rounding))):
             self._session.log(f"warning: the resumed job may not be bit-identical: {reasons}")
         self._on_restored(self.record, optimizer, self._rate_report)
+        self._files.finish()
         self._recovery.start()
 
     def mark_inexact(self, reason: str) -> None:
@@ -247,25 +256,31 @@ class Resumption(StateSource):
             held_files=b"{}",
             first_heaps=first_heaps,
         )
-        self.record = dataclasses.replace(self.record, route=route)
+        self.record = dataclasses.replace(self.record, route=route, undo=self._files.state())
         if self._stored.header.rank == 0 and (upgrades := self._observer.version_changes(saved)):
             session.log(f"resuming with other versions: {'; '.join(change.text for change in upgrades)}")
         return applied, ignored
+
+    @contextlib.contextmanager
+    def _restarting_on_error(self) -> Iterator[None]:
+        """Return the context of an exchange with the other ranks. If one of them is lost, all start again."""
+        try:
+            yield
+        except (RuntimeError, OSError, KeepstepError) as error:
+            self._session.groups.abort(f"setup: {error}")
+            self._session.await_restart()
 
     def _connect(self, applied: list[str], ignored: list[str]) -> None:
         """Connect the script's groups as in a recovery in which every log is empty."""
         session, collectives, header = self._session, self._script.collectives, self._stored.header
         assert self._generation is not None
         collectives.issuer.go_live()
-        try:
+        with self._restarting_on_error():
             collectives.reconnector.connect(self._generation)
             default_store().connect()
             collectives.reconnector.start_replay(
                 collectives.reconnector.agree(self._generation, header.step, keeps=False)
             )
-        except (RuntimeError, OSError, KeepstepError) as error:
-            session.groups.abort(f"setup: {error}")
-            session.await_restart()
         with session.lock:
             session.groups.set_state(place=ScriptPlace.STEP)
             session.warming_up = False

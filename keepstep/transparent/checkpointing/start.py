@@ -33,6 +33,7 @@ from keepstep.transparent.process import clocks, launch
 from keepstep.transparent.sandbox.history import History, agent_start_ns
 from keepstep.transparent.sandbox.inputs.record import InputRecord
 from keepstep.transparent.sandbox.inputs.service import process_inputs
+from keepstep.transparent.sandbox.originals import files
 from keepstep.worker.process.output import print_own
 from keepstep.worker.session.startup import spare_start
 
@@ -146,14 +147,23 @@ def _own_check(spec: CheckpointSpec, header: CheckpointHeader, since: OwnSavesSi
     )
 
 
+def _recorded_runs(directory: Path) -> dict[str, tuple[int, int]]:
+    """Return from when until when each recorded launch ran."""
+    errors = (OSError, ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
+    with contextlib.suppress(*errors), files.open(directory / layout.PROGRESS, "rb") as file:
+        times_s = json.loads(file.read(_MAX_PROGRESS_BYTES))["runs"].items()
+        return {run: (int(float(first) * 1e9), int(float(last) * 1e9)) for run, (first, last) in times_s}
+    return {}
+
+
+def runs_ended_ns(directory: Path) -> dict[str, int]:
+    """Return when each launch has last recorded its progress."""
+    return {run: last_ns for run, (_, last_ns) in _recorded_runs(directory).items()}
+
+
 def _runs(directory: Path) -> list[tuple[int, int]]:
     """Return from when until when the recorded jobs ran, followed by this one."""
-    recorded = []
-    errors = (OSError, ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
-    with contextlib.suppress(*errors), open(directory / layout.PROGRESS, "rb") as file:
-        times_s = json.loads(file.read(_MAX_PROGRESS_BYTES))["runs"].values()
-        recorded = [(int(float(first) * 1e9), int(float(last) * 1e9)) for first, last in times_s]
-    return [*recorded, (agent_start_ns(), time.time_ns())]
+    return [*_recorded_runs(directory).values(), (agent_start_ns(), time.time_ns())]
 
 
 def _pauses(directory: Path, saved_ns: int) -> list[tuple[int, int]]:

@@ -188,6 +188,7 @@ class CommitCoordinator:
         self._faults.end_block()
         backward_loss.recorder.end_step(waits_for_gpu=self._takes_snapshots)
         if not self.condition.commits_steps:
+            self._files.move_postponed_files()
             return
         if reason := self._collectives.why_job_cannot_recover():
             session.checks.disable(reason, session.machine.step_count)
@@ -357,7 +358,7 @@ class CommitCoordinator:
         steps = session.segment.step
         self._faults.check_device()
         self._collectives.await_tasks()
-        self._files.end_segment()
+        self._files.end_script()
         self._reporter.state.at_end()
         self._saver.finish()
         self._collectives.saves.wait()

@@ -44,6 +44,15 @@ def is_inside_library(name: str) -> bool:
     return False
 
 
+def tolerates_existing_file() -> bool:
+    """Whether the caller may go on if the file that it creates exists, as `os.makedirs` does with `exist_ok`."""
+    for frame, _ in traceback.walk_stack(sys._getframe(1)):
+        is_standard = origin_of(frame.f_code.co_filename) is CodeOrigin.STANDARD_LIBRARY
+        if is_standard and "exist_ok" in frame.f_code.co_varnames and frame.f_locals.get("exist_ok"):
+            return True
+    return expects_existing_file()
+
+
 def expects_existing_file() -> bool:
     """Guess whether the caller handles a failure of `mkdir`, from the exceptions that its function names."""
     for caller in _callers():

@@ -32,11 +32,13 @@ from keepstep.transparent.journal.operations import (
     NEED_PATH,
     REMOVALS,
     Effect,
+    FileState,
     JournalWriter,
 )
 from keepstep.transparent.journal.outputs import live_file_handlers, output_tracker
 from keepstep.transparent.journal.replay import FileReplay, opening_effect
 from keepstep.transparent.journal.timestamps import Timestamps
+from keepstep.transparent.journal.undo_log import ChangeKind, UndoLog, head_of
 from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.sandbox import file_api, kernel, native, paths, places
 from keepstep.transparent.sandbox.originals import posix
@@ -82,6 +84,8 @@ class Interceptor:
         forgive: Asked whether the removal of a missing file may succeed.
         on_change: These get the path of each file that a journaled call writes, replaces or removes.
         on_read: Gets the argument of each `open` for reading in a segment.
+        undo_log: In a job with checkpoints, also gets each change that really happens.
+        make_room: Gets the path of an existing file before the script fails to create it.
     """
 
     def __init__(self) -> None:
@@ -91,12 +95,15 @@ class Interceptor:
         self.forgive: Callable[[str], bool] = lambda path: False
         self.on_change: list[Callable[[str], None]] = []
         self.on_read: Callable[[object], None] = lambda given: None
+        self.undo_log: UndoLog | None = None
+        self.make_room: Callable[[str], None] | None = None
         self.segment_count = 0
         self.suspended = _Suspension()
         self._thread = threading.main_thread().ident
         # Guards the journal, the replay and `_appending`. It is not held during a call that may take long.
         self._lock = threading.RLock()
         self._appending: list[_OpenFile] = []
+        self._writing: list[_OpenFile] = []  # open only for writing, and only with an undo log
         self._diverted: list[_OpenFile] = []  # opened by a replay under another name
         self._reads: Patches | None = None
         self._timestamps = Timestamps()  # of the main thread
@@ -140,7 +147,7 @@ class Interceptor:
         self._patches.spread()
 
     def _stop(self) -> None:
-        self.writer = self.replay = self.on_other_thread = None
+        self.writer = self.replay = self.on_other_thread = self.undo_log = None
         self._lock = threading.RLock()  # its holder may not exist in this child
 
     def is_journaled(self) -> bool:
@@ -183,10 +190,12 @@ class Interceptor:
         self.writer = writer
         for opened in self._appending:
             self._count_writes(opened)
+        # A file that the segment itself opens is new or empty, so only its later writes matter to a resume.
+        self._writing = [opened for opened in self._writing if self._follow_position(opened)]
 
     def end_segment(self) -> None:
         """Stop journaling, and leave nothing in the script's objects that a snapshot would find."""
-        for opened in self._appending:
+        for opened in (*self._appending, *self._writing):
             self._release(opened)
         with self._lock:
             self.writer = None
@@ -208,6 +217,20 @@ class Interceptor:
             self._appending = [*still_open, opened]
             if self.writer is not None:
                 self._count_writes(opened)
+
+    def watch_position(self, file: Any, path: str) -> None:
+        """From the next segment on, tell the undo log about the writes to a file that is not open for appending."""
+        if self.undo_log is not None and not file.readable() and file.seekable():
+            with self._lock:
+                still_open = [other for other in self._writing if _raw(other.file()) is not None]
+                self._writing = [*still_open, _OpenFile(weakref.ref(file), path)]
+
+    def _follow_position(self, opened: _OpenFile) -> bool:
+        if (raw := _raw(opened.file())) is None:
+            return False
+        with contextlib.suppress(OSError):  # the script has closed its descriptor
+            raw.write = functools.partial(self._continue, weakref.ref(raw), [raw.tell()])
+        return True
 
     def _count_writes(self, opened: _OpenFile) -> None:
         if (raw := _raw(opened.file())) is not None:
@@ -289,6 +312,28 @@ class Interceptor:
             with self._lock:
                 if self.writer is not None:
                     output_tracker.note_append(raw.fileno(), _bytes_of(data)[:count])
+        if (log := self.undo_log) is not None and count:
+            with contextlib.suppress(OSError):  # it has no position, as with a log into a pipe
+                # Only now is the offset known, because other ranks may append too.
+                head = head_of(_bytes_of(data)[:count])
+                log.note_write(ChangeKind.APPEND, _path_of(raw), raw.tell() - count, count, head)
+        return count
+
+    def _continue(self, reference: weakref.ref[Any], position: list[int], data: Any) -> int:
+        """Write to a file of `watch_position`. `position` holds the end of the last write, or -1 after a `seek`."""
+        raw: Any = reference()
+        count = io.FileIO.write(raw, data)
+        if (log := self.undo_log) is None or not count or position[0] < 0:
+            return count
+        with contextlib.suppress(OSError):
+            # A resume does not repeat what a thread has begun before the checkpoint, such as a save.
+            if raw.tell() - count == position[0] and self._is_repeated_thread():
+                head = head_of(_bytes_of(data)[:count])
+                log.note_write(ChangeKind.WRITE, _path_of(raw), position[0], count, head)
+                position[0] += count
+            else:
+                log.note(ChangeKind.REWRITE, _path_of(raw))
+                position[0] = -1
         return count
 
     def _log(self, original: Any, handler: logging.FileHandler, record: logging.LogRecord) -> Any:
@@ -300,10 +345,17 @@ class Interceptor:
         attributes = {} if raw is None or "write" in vars(raw) else vars(raw)
         if raw is not None:
             attributes["write"] = functools.partial(self._write, weakref.ref(raw))
+        log = self.undo_log
+        before = FileState.of(path) if log is not None and raw is None else None
         try:
             return self._change(Effect.LOG, path, origin, functools.partial(original, handler, record), True)
         finally:
             attributes.pop("write", None)
+            # What a handler does to its files within a record is not intercepted.
+            if log is not None and raw is None:
+                _note_opened_log(log, path, before)
+            elif log is not None and raw.closed:
+                log.note(ChangeKind.UNRECORDED, target=f"{path} was rotated")
 
     def _change(
         self,
@@ -320,11 +372,23 @@ class Interceptor:
                 self._note_output(effect, path, target)
                 if (replay := self.replay) is not None and replay.repeat(effect, path, target):
                     return repeated
+            if effect in CREATIONS:
+                self._before_creation(path)
+            elif effect is Effect.RENAME and self.make_room is not None and paths.is_directory(target):
+                self._before_creation(target)
             if (effect in NEED_PATH or effect in CREATIONS) and (effect in CREATIONS) == bool(
                 paths.status(path)
             ):
                 return original()  # it fails, as in `makedirs(exist_ok=True)`
+            if self.undo_log is not None and effect not in APPENDS:
+                original = functools.partial(_with_undo_log, self.undo_log, effect, path, target, original)
             return self._journal(effect, path, target, original, data)
+
+    def _before_creation(self, path: str) -> None:
+        """If the script tolerates an existing directory, other ranks may be writing into it already."""
+        if self.make_room is not None and paths.status(path) and not callers.tolerates_existing_file():
+            with self._lock:
+                self.make_room(path)
 
     def _note_output(self, effect: Effect, path: str, target: str = "") -> None:
         """Call with the lock. A task's segment may have ended, and the commit point reads the tracker."""
@@ -417,6 +481,8 @@ class Interceptor:
     def _follow(self, opened: Any, path: str, *, appends: bool) -> None:
         if appends:
             self.watch(opened, path)
+        else:
+            self.watch_position(opened, path)
         if (replay := self._replay_in_force()) is None:
             return
         with self.suspended, contextlib.suppress(OSError):
@@ -441,6 +507,7 @@ class Interceptor:
                 found,
                 flags & ~appends,
                 lambda at, flags: original(at or path, flags | appends, mode, **options),
+                appends_unseen=bool(appends),
             )
 
     def _call_native(self, given: str, flags: int, original: Callable[[str | None], Any]) -> Any:
@@ -449,7 +516,14 @@ class Interceptor:
             return original(None)
         return self._open_at(path, flags, lambda at, flags: original(at))
 
-    def _open_at(self, path: str, flags: int, original: Callable[[str | None, int], Any]) -> Any:
+    def _open_at(
+        self,
+        path: str,
+        flags: int,
+        original: Callable[[str | None, int], Any],
+        *,
+        appends_unseen: bool = False,
+    ) -> Any:
         """Call `original` with the location of a file, or None for the script's own name, and the flags."""
         journaled, replay = self.is_journaled(), self.replay
         with self.suspended:
@@ -462,10 +536,17 @@ class Interceptor:
                 repeated = None if replay is None else replay.for_writing(path, flags)
             if repeated is not None:
                 return original(None if repeated[0] == path else repeated[0], repeated[1])
-            exists = paths.status(path) is not None
+            if journaled and flags & os.O_EXCL:
+                self._before_creation(path)
+            exists = (found := paths.status(path)) is not None
             fails = flags & os.O_EXCL if exists else not flags & os.O_CREAT
             if not journaled or fails or (effect := opening_effect(flags, exists=exists)) is None:
                 return original(None, flags)
+            if (log := self.undo_log) is not None:
+                if found is not None and appends_unseen and effect is Effect.UPDATE:
+                    log.note_write(ChangeKind.APPEND, path, found.st_size, 0)  # a resume then names the file
+                else:
+                    log.note(ChangeKind.REWRITE if exists else ChangeKind.CREATE, path)
             return self._journal(effect, path, "", functools.partial(original, None, flags))
 
     # ---- a replay -------------------------------------------------------------------------------
@@ -571,6 +652,45 @@ def covers(path: str) -> bool:
         if found is None or not stat.S_ISREG(found.st_mode) or found.st_size <= _MAX_LOCK_BYTES:
             return False
     return not ("/wandb/" in f"{path}/" and callers.is_inside_library("wandb"))
+
+
+def _with_undo_log(log: UndoLog, effect: Effect, path: str, target: str, original: Callable[[], Any]) -> Any:
+    """Make a change of a name. It is logged beforehand only if a wrong entry does no harm, or if it takes long."""
+    if effect is Effect.MKDIR and callers.tolerates_existing_file():
+        log.note(ChangeKind.ENSURE, path)
+        return original()
+    if effect in CREATIONS or effect is Effect.RMTREE:
+        log.note(ChangeKind.CREATE if effect in CREATIONS else ChangeKind.REMOVE, path)
+        return original()
+    if effect is not Effect.RENAME:
+        result = original()
+        log.note(ChangeKind.REMOVE, path)
+        return result
+    state = FileState.of(path)
+    replaces = paths.status(target) is not None
+    result = original()
+    if state is None or path == target or not covers(path):  # it comes from a library's cache, for example
+        log.note(ChangeKind.REWRITE if replaces else ChangeKind.CREATE, target)
+        return result
+    if replaces:
+        log.note(ChangeKind.REMOVE, target)
+    log.note_rename(path, target, state)
+    return result
+
+
+def _note_opened_log(log: UndoLog, path: str, before: FileState | None) -> None:
+    """Log the record with which a handler has opened its file."""
+    if (after := FileState.of(path)) is None or after == before:
+        return
+    if before is None:
+        log.note(ChangeKind.CREATE, path)
+    elif after.size_bytes > before.size_bytes:
+        log.note_write(ChangeKind.APPEND, path, before.size_bytes, after.size_bytes - before.size_bytes)
+
+
+def _path_of(raw: io.FileIO) -> str:
+    """Return the name that an open file has now."""
+    return posix.readlink(f"/proc/self/fd/{raw.fileno()}")
 
 
 def _is_output(descriptor: int) -> bool:

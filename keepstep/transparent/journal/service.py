@@ -1,4 +1,7 @@
-"""A rank's journal of file operations: stored with its record in each segment, and replayed by its replacement."""
+"""A rank's journal of file operations: stored with its record in each segment, and replayed by its replacement.
+
+In a job with checkpoints, the operations also go into the rank's undo log, for a resume.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +11,25 @@ import fcntl
 import io
 import os
 import sys
+import time
 from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import Any
 
 from keepstep.transparent import sandbox
 from keepstep.transparent.journal import interception
-from keepstep.transparent.journal.operations import LIMITS_TEXT, JournalWriter, SegmentJournal
+from keepstep.transparent.journal.operations import (
+    CREATIONS,
+    LIMITS_TEXT,
+    Effect,
+    JournalWriter,
+    SegmentJournal,
+)
 from keepstep.transparent.journal.outputs import live_file_handlers, output_tracker
+from keepstep.transparent.journal.postponed import PostponedFiles, UndoState
 from keepstep.transparent.journal.replay import FileReplay, is_temporary
+from keepstep.transparent.journal.set_aside import SetAside
+from keepstep.transparent.journal.undo_log import ChangeKind, JobPlace, LoggedChange, UndoLog
 from keepstep.transparent.journal.written_inputs import WrittenInputs
 from keepstep.transparent.problems import end_protection_after
 from keepstep.transparent.process import launch
@@ -24,6 +37,7 @@ from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox import checkpoints, memory_maps, paths
 from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.transparent.sandbox.inputs.service import process_inputs
+from keepstep.worker.process import stop_signal
 from keepstep.worker.process.heap import tracked_objects
 from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.session.recovery.recovery_steps import report_assumed, report_inexact
@@ -66,11 +80,22 @@ class FileJournal:
         self._resumed = False
         self._forgiven: set[str] = set()
         self._excepthook = sys.excepthook
+        # A replacement takes that of its record instead.
+        self._attempt = attempt_name(session)
+        self._postponed: PostponedFiles | None = None
+        self._undo_state = b""
 
     def resume(self, record: CommitRecord) -> None:
         """Prepare to run the segment after `record`, which this worker has restored and stored."""
-        interceptor, generation = self._start(record.route.inputs), self._session.machine.generation
+        interceptor, generation = (
+            self._start(record.route.inputs, record.undo),
+            self._session.machine.generation,
+        )
         assert generation is not None
+        log = interceptor.undo_log
+        if log is not None and self._postponed is not None and generation.fresh:
+            for file in self._postponed.files.values():  # for a resume from a checkpoint before their steps
+                log.add(LoggedChange(file.step, time.time_ns(), ChangeKind.POSTPONED, file.path))
         history = History.decode(record.route.files)
         self._resumed = history.pauses is not None
         # A migration's source has stopped at the commit point.
@@ -87,14 +112,39 @@ class FileJournal:
             replay = FileReplay(journal, self._report, self._report_marker)
             self._current_writer().inherit(journal)
             interceptor.begin_replay(replay)
+            if log is not None:
+                _note_creations(log, journal)
 
     def begin_segment(self) -> None:
         """Journal the script's calls from now on."""
         assert self._interceptor is not None
+        if (log := self._interceptor.undo_log) is not None:
+            log.step = self._session.machine.step_count
         self._interceptor.begin_segment(self._current_writer)
 
     def end_segment(self) -> None:
-        """Call at the commit point or the end of the script, before the barrier. The journal stays stored."""
+        """Call at the commit point, before the barrier. The journal stays stored."""
+        self._stop_journaling()
+        self.move_postponed_files()
+
+    def move_postponed_files(self) -> None:
+        """Call instead of `end_segment` once protection has ended."""
+        if self._postponed is not None and self._postponed.before_step(self._session.segment.step + 1):
+            self._update_undo_state()
+
+    def end_script(self) -> None:
+        """Call instead of `end_segment` once the script has returned."""
+        self._stop_journaling()
+        if self._postponed is not None:
+            self._postponed.at_end()
+        if self._interceptor is not None and (log := self._interceptor.undo_log) is not None:
+            if not stop_signal.recently_handled():
+                log.note(ChangeKind.FINISHED)
+            # No replacement repeats the script's exit handlers, but a resumed script does.
+            unstored = JournalWriter(lambda pages, durable: None, self._host)
+            self._interceptor.begin_segment(lambda: unstored)
+
+    def _stop_journaling(self) -> None:
         if (interceptor := self._interceptor) is None:
             self._end_setup()
             return
@@ -112,13 +162,18 @@ class FileJournal:
     def with_outputs(self, record: CommitRecord) -> CommitRecord:
         """Add the state of the rank's latest output to the record of that capture."""
         pages = output_tracker.commit()
-        return dataclasses.replace(record, outputs=pages) if pages else record
+        if pages or self._undo_state:
+            return dataclasses.replace(record, outputs=pages, undo=self._undo_state)
+        return record
 
     def close(self) -> None:
         """Stop journaling for good."""
         if self._interceptor is not None:
-            self.end_segment()
+            self._stop_journaling()
             self._interceptor.uninstall()
+            if (log := self._interceptor.undo_log) is not None:
+                log.note(ChangeKind.UNRECORDED, target=f"protection ended after step {log.step}")
+                self._interceptor.undo_log = None
             if self._resumed:
                 self._interceptor.keep_forgiving()
 
@@ -132,7 +187,7 @@ class FileJournal:
         except Exception as error:  # protection may fail; training must not
             end_protection_after(error, self._session)
 
-    def _start(self, inputs: bytes) -> interception.Interceptor:
+    def _start(self, inputs: bytes, undo_state: bytes = b"") -> interception.Interceptor:
         interceptor = self._interceptor = interception.install()
         interceptor.forgive, self._host = self._forgive, host_identity()
         interceptor.on_read = process_inputs().reads.note_segment_read
@@ -140,9 +195,32 @@ class FileJournal:
         if (control := self._session.checkpoints).enabled:
             written = WrittenInputs(inputs, launch.original().directory, control.directory)
             interceptor.on_change.append(written.note_write)
-        for file, path in _open_for_appending():
-            interceptor.watch(file, path)
+            self._start_undo_log(interceptor, undo_state)
+        for file, path, appends in _open_for_writing(only_appending=not control.enabled):
+            if appends:
+                interceptor.watch(file, path)
+            else:
+                interceptor.watch_position(file, path)
         return interceptor
+
+    def _start_undo_log(self, interceptor: interception.Interceptor, encoded: bytes) -> None:
+        session = self._session
+        assert session.rank is not None
+        state = UndoState.decode(encoded) if encoded else UndoState(self._attempt, job_place(session))
+        self._attempt = state.attempt
+        self._postponed = PostponedFiles(
+            state.postponed, SetAside(state.place, state.aside_name), session.log
+        )
+        log = UndoLog(state.place, state.attempt, rank=session.rank, worker=session.worker, warn=session.log)
+        log.step = session.machine.step_count
+        interceptor.undo_log = log
+        self._update_undo_state()
+
+    def _update_undo_state(self) -> None:
+        postponed = self._postponed
+        assert postponed is not None and self._interceptor is not None
+        self._undo_state = UndoState.of(self._attempt, postponed).encode()
+        self._interceptor.make_room = postponed.make_room if postponed.files else None
 
     def _current_writer(self) -> JournalWriter:
         if self._writer is None:
@@ -187,7 +265,7 @@ class FileJournal:
     def _forgive(self, path: str) -> bool:
         """Let the rotation of numbered files find one missing after a resume, or the job would always fail there.
 
-        No journal tells what the job did after its checkpoint.
+        A resume cannot bring back what the job has removed since its checkpoint.
         """
         if not (self._resumed and checkpoints.is_numbered(path)) or path in self._forgiven:
             return False
@@ -201,6 +279,37 @@ class FileJournal:
         if isinstance(error, OSError) and error.filename is not None:
             error.add_note(RESUMED)
         self._excepthook(kind, error, trace)
+
+
+def attempt_name(session: Session) -> str:
+    """Return the name of the undo logs of the session's generation, which must be a fresh one for it to be used."""
+    spec, generation = session.link.welcome.checkpoints, session.machine.generation
+    return "" if spec is None or generation is None else f"{spec.run}-g{generation.number}"
+
+
+def job_place(session: Session) -> JobPlace:
+    """Return the directories of a job with checkpoints."""
+    return JobPlace(
+        os.path.realpath(launch.original().directory), os.path.realpath(session.checkpoints.directory)
+    )
+
+
+def at_exit() -> None:
+    """Complete the undo log. Register this before the script's own exit handlers, so that it runs after them."""
+    if (interceptor := interception.installed()) is not None and (log := interceptor.undo_log) is not None:
+        interceptor.end_segment()  # the patches of open files would not survive the interpreter's finalization
+        interceptor.undo_log = None
+        log.close()
+
+
+def _note_creations(log: UndoLog, journal: SegmentJournal) -> None:
+    """Log again what the lost rank has created, because its own log may lack the end."""
+    for operation in journal.operations:
+        is_creation = operation.effect in CREATIONS or operation.effect is Effect.WRITE
+        if is_creation and operation.creates_file and not operation.error:
+            log.note(
+                ChangeKind.ENSURE if operation.effect is Effect.MKDIR else ChangeKind.CREATE, operation.path
+            )
 
 
 def _written_maps(started_ns: int) -> list[str]:
@@ -217,21 +326,23 @@ def _written_maps(started_ns: int) -> list[str]:
     ]
 
 
-def _open_for_appending() -> Iterator[tuple[Any, str]]:
-    """Yield the outermost object and the path of each file that the setup or a restore has opened to append."""
-    appended = {}
+def _open_for_writing(*, only_appending: bool) -> Iterator[tuple[Any, str, bool]]:
+    """Yield the outermost object and the path of each file that the setup or a restore has opened, and if it appends."""
+    written = {}
     logs = {handler.baseFilename for handler in live_file_handlers()}
     for descriptor in map(int, os.listdir("/proc/self/fd")):
         with contextlib.suppress(OSError):  # closed meanwhile
             path = os.readlink(f"/proc/self/fd/{descriptor}")
-            appends = descriptor > 2 and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND
-            if appends and path not in logs and interception.covers(path) and os.path.isfile(path):
-                appended[descriptor] = path
-    if not appended:
+            flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) if descriptor > 2 else 0
+            appends = bool(flags & os.O_APPEND)
+            is_wanted = appends or (flags & os.O_WRONLY and not only_appending)
+            if is_wanted and path not in logs and interception.covers(path) and os.path.isfile(path):
+                written[descriptor] = (path, appends)
+    if not written:
         return
     layers = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO)
     opened: list[Any] = [found for found in tracked_objects() if type(found) in layers]
     for file in sorted(opened, key=lambda file: layers.index(type(file))):
         with contextlib.suppress(OSError, ValueError, AttributeError):  # closed, or in memory
-            if (name := appended.pop(file.fileno(), None)) is not None:
-                yield file, name
+            if (description := written.pop(file.fileno(), None)) is not None:
+                yield file, *description

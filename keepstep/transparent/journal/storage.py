@@ -73,3 +73,13 @@ def refresh(names: Iterable[str]) -> None:
         if found is not None and (stat.S_ISREG(found.st_mode) or stat.S_ISDIR(found.st_mode)):
             with contextlib.suppress(OSError):
                 os.close(posix.open(path, os.O_RDONLY | os.O_NONBLOCK))
+
+
+def sync(directory: str) -> None:
+    """Flush a directory's entries, if its file system can. Unlike `layout.sync`, this bypasses the sandbox."""
+    with contextlib.suppress(OSError):
+        descriptor = posix.open(directory, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)

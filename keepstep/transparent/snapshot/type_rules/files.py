@@ -11,7 +11,7 @@ import re
 import sys
 import tempfile
 import weakref
-from typing import Any
+from typing import Any, Protocol
 
 from keepstep.transparent.journal.outputs import output_tracker
 from keepstep.transparent.journal.storage import MountTable
@@ -24,6 +24,16 @@ _STANDARD_STREAMS = ("__stdin__", "__stdout__", "__stderr__")
 _REMOVED_PATH = re.compile(r"( \(deleted\)|/\.nfs[0-9a-f]{16,})$")
 _REMOVED = "removed"
 _REOPEN_FIX = "Open it by name, or close it before optimizer.step()."
+
+
+class _LongerFileHandler(Protocol):
+    def __call__(self, file: io.FileIO, position: int, *, is_only_writer: bool) -> bool:
+        """Return whether the script goes on at the file's end."""
+
+
+#: Set while a checkpoint is restored. Unlike a replacement, a resume cannot know that it writes the same end again.
+on_longer_file: _LongerFileHandler | None = None
+_continuing_at_end: weakref.WeakSet[io.FileIO] = weakref.WeakSet()
 
 
 def _standard_stream(file: Any) -> str | None:
@@ -44,7 +54,8 @@ def _seek(file: Any, position: int | None) -> None:
         return
     if file.writable():  # a file that was lost with its node starts again, without a hole
         end = file.seek(0, os.SEEK_END)
-        position = end if "a" in getattr(file, "mode", "") else min(position, end)
+        appends = "a" in getattr(file, "mode", "") or getattr(file, "raw", file) in _continuing_at_end
+        position = end if appends else min(position, end)
     file.seek(position)
 
 
@@ -158,8 +169,12 @@ class _RawFiles(SnapshotRule):
             _redirect_to_unnamed_file(obj, position)
         if not is_alone:
             self._shared.add(obj)
-        elif os.fstat(obj.fileno()).st_size > position and not _may_have_other_writers(obj.fileno()):
-            obj.truncate(position)  # the repeated step will write this part again
+        elif os.fstat(obj.fileno()).st_size > position:
+            is_only_writer = not _may_have_other_writers(obj.fileno())
+            if on_longer_file is None and is_only_writer:
+                obj.truncate(position)  # the repeated step will write this part again
+            elif on_longer_file is not None and on_longer_file(obj, position, is_only_writer=is_only_writer):
+                _continuing_at_end.add(obj)
         _seek(obj, position)
 
 

@@ -1,0 +1,93 @@
+"""After a resume, the script's files are those of an undisturbed run, and nothing that it wrote is deleted."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+
+from tests.transparent.harness import (
+    JobDescription,
+    Kill,
+    Stop,
+    assert_continues,
+    run_baseline,
+    run_protected,
+)
+from tests.transparent.test_own_checkpoints import power_cut
+
+pytestmark = pytest.mark.timeout(600)
+
+
+def job_in(folder, *arguments, script="writes_results.py", options=("--checkpoint-every", "13steps"), **more):
+    more = {"spares": 0, **more}
+    return JobDescription(script, arguments, options=options, checkpoints=folder / "checkpoints", **more)
+
+
+def set_aside(job):
+    """Return the contents of the files that resumes have kept, by their path in the job's directory."""
+    found = {}
+    for folder in sorted(job.checkpoints.glob("set-aside/*")):
+        found |= {
+            str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()
+        }
+    return found
+
+
+def test_stop_leaves_each_row_once_and_keeps_what_the_script_wrote_at_its_end(tmp_path):
+    job = job_in(tmp_path, options=())
+    first = run_protected(tmp_path / "first", job, [Stop(5, number=signal.SIGTERM)])
+    stopped = first.files()
+    second = run_protected(tmp_path / "second", job, after=first)
+    assert_continues(run_baseline(tmp_path / "baseline", job), first, second)
+    kept = set_aside(job)
+    assert (
+        kept["buffered.csv.tail"] == stopped["buffered.csv"] and kept["final/step"] == stopped["final/step"]
+    )
+    assert f"set aside in {job.checkpoints}/set-aside/" in second.console, second.describe()
+    assert "keeps what the script wrote" not in second.console, second.describe()
+
+
+def test_files_survive_a_recovery_and_two_power_cuts_after_one_checkpoint(tmp_path):
+    job = job_in(tmp_path, "--rotate", spares=1)
+    wait, cut = power_cut(13, at=22)
+    first = run_protected(tmp_path / "first", job, [wait, Kill(16, at="written", ranks=(0,)), cut])
+    assert "saves/step-20/rank-1" in first.files(), first.describe()
+    second = run_protected(tmp_path / "second", job, [Stop(15)], after=first)
+    # The earlier run has removed the script's other saves.
+    assert "saves/step-20/rank-1" in second.files(), second.describe()
+    third = run_protected(tmp_path / "third", job, [Kill(15, at="written", ranks=(0,))], after=first)
+    assert "resumed at step 13" in second.console and "resumed at step 13" in third.console
+    assert_continues(run_baseline(tmp_path / "baseline", job), first, second, third)
+
+
+def test_rollback_leaves_each_row_once(tmp_path):
+    job = job_in(tmp_path, options=("--checkpoint-every", "13steps", "--redundancy", "off"))
+    wait, _ = power_cut(13, at=0)
+    outcome = run_protected(tmp_path / "job", job, [wait, Kill(21, at="written", ranks=(0, 1))])
+    assert outcome.incidents[-1]["resolution"] == "rollback" and outcome.incidents[-1]["steps_lost"] > 4
+    assert_continues(run_baseline(tmp_path / "baseline", job), outcome)
+
+
+def test_files_that_another_program_has_changed_are_named_and_keep_their_rows(tmp_path):
+    job = job_in(tmp_path, options=())
+    first = run_protected(tmp_path / "first", job, [Stop(5, number=signal.SIGTERM)])
+    names = ("shared.csv", "written-1.csv")
+    for name in names:
+        with open(first.outputs / name, "a") as file:
+            file.write("a note\n")
+    edited = first.files()
+    second = run_protected(tmp_path / "second", job, after=first)
+    assert second.exit_code == 0, second.describe()
+    for name in names:
+        assert f"{name} keeps what the script wrote after step" in second.console, second.describe()
+        assert second.files()[name].startswith(edited[name])
+    assert second.files()["written-0.csv"].count(b"\n") == 30
+
+
+def test_lightning_writes_each_metric_and_checkpoint_once(tmp_path):
+    job = job_in(tmp_path, script="lightning_results.py", preload=("lightning",), volatile=["*.ckpt"])
+    first = run_protected(tmp_path / "first", job, power_cut(13, at=21))
+    second = run_protected(tmp_path / "second", job, after=first)
+    assert "resumed at step 13" in second.console, second.describe()
+    assert_continues(run_baseline(tmp_path / "baseline", job), first, second)
