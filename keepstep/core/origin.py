@@ -40,12 +40,15 @@ class JobOrigin:
         return cls(**{name: body[name] for name in cls.__slots__ if name in body})
 
 
-def resume_clause(origin: JobOrigin) -> str:
+def resume_clause(origin: JobOrigin, *, follows_error: bool = False) -> str:
     """Return what follows "step N is saved". The scheduler decides on a submitted job only after its end."""
     if origin.is_submitted:
         return ""
-    agents = " once the agents are started again" if origin.command == CONTROLLER else ""
-    return f", and the same command resumes from it{agents}"
+    conditions = ["the error's cause is gone"] if follows_error else []
+    if origin.command == CONTROLLER:
+        conditions.append("the agents are started again")
+    when = f" once {' and '.join(conditions)}" if conditions else ""
+    return f", and the same command resumes from it{when}"
 
 
 def slurm_resume_advice(checkpoint_dir: str) -> str:

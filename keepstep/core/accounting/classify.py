@@ -171,7 +171,7 @@ class Classification:
         unverified: Why a recovery in transparent mode is not known to be exact. It still counts as resolved.
         needless: Why the job would have continued without this recovery, or empty.
         wasted_gpu_s: Assumes one GPU per rank.
-        at_most: The losses are upper bounds, because the ledger does not know the script's own checkpoints.
+        at_most: The losses are upper bounds, because the ledger does not know which checkpoint will be resumed.
             If `steps_lost` is also 0, an unknown number of steps was lost.
     """
 

@@ -136,6 +136,7 @@ STALL = "stall"  # key of `evidence`: a stall caused the recovery, "running_s" a
 SUSPICION = "suspicion"
 REFUTED_NOTE = "suspicion_refuted"  # a note: the suspicion of an "incident" was wrong, with the "reason"
 CHECKPOINT = "checkpoint"  # key of `evidence`: the checkpoint that a rollback loaded, and its step
+DOUBTFUL_SAVE = "doubtful_save"  # key of `evidence`: the lost steps are saved, but may not be resumable
 RECOVERY_FAILED = "recovery_failed"  # key of `evidence`: why a job that was protected did not recover
 WARM_UP = "warm_up"  # key of `evidence`: the recovery includes a replacement's warm-up
 # Key of `evidence`: a spare had begun that warm-up during the wait. Also a note, with the "workers" that begin one.
@@ -460,8 +461,9 @@ class Incident:
 
 
 def loss_is_upper_bound(evidence: Mapping[str, Any]) -> bool:
-    """Return whether an incident has resized or restarted a script that then loaded its own checkpoint, if any."""
-    return (RESIZE in evidence or SCRIPT_SAVES in evidence) and CHECKPOINT not in evidence
+    """Return whether a checkpoint may hold an incident's lost steps: the script's own, or one that may not resume."""
+    has_restarted_script = (RESIZE in evidence or SCRIPT_SAVES in evidence) and CHECKPOINT not in evidence
+    return has_restarted_script or DOUBTFUL_SAVE in evidence
 
 
 def announced_after_s(body: Mapping[str, Any]) -> float:

@@ -35,6 +35,7 @@ from keepstep.core.job.protection.self_checks import SCRIPT, why_check_fails
 from keepstep.core.job.restarts_in_place import can_restore, is_warming_up
 from keepstep.core.job.stopping import stop_workers
 from keepstep.core.state.checkpoints import EmergencySaveOffers, LastSave
+from keepstep.core.state.incident import DOUBTFUL_SAVE
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import PendingExit
 from keepstep.core.state.nodes import AgentConnectionState
@@ -111,6 +112,8 @@ def save_first(state: JobState, last: LastSave, now_s: float) -> bool:
     _begin(state, last, now_s)
     _save(state, last, now_s)
     if last.may_not_resume:
+        if state.incident is not None:
+            state.incident.evidence[DOUBTFUL_SAVE] = True
         state.close_incident(now_s, last.resolution)
     return True
 

@@ -199,12 +199,16 @@ def save_committed(state: JobState, event: CheckpointCommitted, now_s: float) ->
 
 def saved_outcome(state: JobState, step: int) -> LastSaveOutcome:
     """Describe a successful last save."""
+    last = state.checkpoints.last
     if (state.checkpoints.totals.newest or {}).get("has_nan"):
         text = f"step {step} is saved with NaN weights, so a resume prefers an earlier checkpoint without any"
-    elif state.checkpoints.last is not None and state.checkpoints.last.may_not_resume:
-        text = f"step {step} is saved, but a resume may fail in the same way"
+    elif last is not None and last.may_not_resume:
+        text = f"step {step} is saved, but a resume may fail in the same way, so its steps may be lost"
+    elif state.verification.why_unrestorable():
+        text = f"step {step} is saved, but a resume may fail, because a drill could not restore the script's state"
     else:
-        text = f"step {step} is saved{resume_clause(state.config.origin)}"
+        follows_error = last is not None and last.ending is not None
+        text = f"step {step} is saved{resume_clause(state.config.origin, follows_error=follows_error)}"
     return LastSaveOutcome(is_saved=True, text=text)
 
 

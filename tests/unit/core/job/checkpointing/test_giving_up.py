@@ -15,6 +15,7 @@ from keepstep.core.events import (
     StopRequested,
 )
 from keepstep.core.job.machine import JobMachine
+from keepstep.core.state.incident import loss_is_upper_bound
 from keepstep.exit_codes import EXIT_UNPROTECTED
 from tests.unit.core.checkpointing_job import CheckpointingJob, stored
 from tests.unit.core.harness import of
@@ -157,8 +158,27 @@ def test_snapshot_that_has_failed_is_saved_without_a_promise():
     job = training()
     unusable_snapshot(job)
     serve_save(job)
-    assert "a resume may fail" in end_of(job)["reason"]
-    assert job.persisted("incident_closed")[0]["steps_lost"] == STEP
+    assert "a resume may fail in the same way, so its steps may be lost" in end_of(job)["reason"]
+    [incident] = job.persisted("incident_closed")
+    assert incident["steps_lost"] == STEP and loss_is_upper_bound(incident["evidence"])
+
+
+def test_stop_promises_no_resume_of_a_state_that_a_drill_could_not_restore():
+    job = training()
+    job.state.verification.unrestorable[1] = "it has no builtin exit"
+    job.send(StopRequested(signal="SIGTERM"))
+    job.advance_time(20)
+    serve_save(job)
+    reason = end_of(job)["reason"]
+    assert "is saved, but a resume may fail" in reason and "same command" not in reason
+
+
+@pytest.mark.parametrize("fault", [recurring_exception, error_without_retry, recurring_crash])
+def test_only_an_error_of_the_script_must_be_fixed_before_a_resume(fault):
+    job = training()
+    fault(job)
+    serve_save(job)
+    assert ("once the error's cause is gone" in end_of(job)["reason"]) == (fault is not recurring_crash)
 
 
 def test_steps_of_a_rollback_stay_lost_if_the_job_then_ends():
