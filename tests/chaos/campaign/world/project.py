@@ -56,6 +56,20 @@ class Project:
     def own_checkpoints(self) -> set[Path]:
         return set(self.folder.glob("out/checkpoint-*"))
 
+    def results(self) -> dict[str, bytes]:
+        found = (path for path in (self.folder / "results").rglob("*") if path.is_file())
+        return {str(path.relative_to(self.folder)): path.read_bytes() for path in found}
+
+    @contextlib.contextmanager
+    def without_saves(self) -> Iterator[None]:
+        """Keep the script from saving. No job may run when this begins or ends, or the ranks could disagree."""
+        switch = self.last_step_file.with_name("saves-are-off")
+        switch.touch()
+        try:
+            yield
+        finally:
+            switch.unlink()
+
     def edit(self, kind: str) -> None:
         name, old, new = EDITS[kind]
         text = self._unedited[name] = (self.folder / name).read_text()

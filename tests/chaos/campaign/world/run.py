@@ -1,7 +1,8 @@
 """Run one job whose files and machines change between faults, and check it against torchrun.
 
-A job passes if it exits with code 0, loses no step, and has the baseline's weights after every step. Only a fault
-after a change that the status has named may alter the weights, and its incident must not be `bit_exact`.
+A job passes if it exits with code 0, loses no step except in a power cut, and has the baseline's weights after every
+step and its files at the end. Only a fault after a change that the status has named may alter the weights, and its
+incident must not be `bit_exact`.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from tests.support.users import give_to_user
 
 SETTLING_STEPS = 3
 NOTICE_STEPS = 10  # the last step must be one that no rank has reached
-PREEMPTIONS = 2
+STEPS_BEFORE_POWER_CUT = 8  # in which the script writes rows and a sample
 OUTAGE_S = 30.0
 REPAIR_S = 8.0  # what Keepstep gets to make its files again after a cleanup
 # Without Keepstep, a rank aborts if a gloo thread frees a tensor while the interpreter is finalizing.
@@ -90,8 +91,8 @@ class WorldCampaign:
     def _play(self, planned: WorldRound) -> None:
         change = planned.change
         if change == "preemption":
-            for _ in range(PREEMPTIONS):
-                self._preempt()
+            self._preempt(then_cuts_power=False)
+            self._preempt(then_cuts_power=True)
             return
         self._spare()
         if change == "uptime":
@@ -173,22 +174,42 @@ class WorldCampaign:
         done = subprocess.run([*command, "--wait", str(LIMIT_S)], capture_output=True, text=True)
         assert done.returncode == 0, done.stdout + done.stderr
 
-    def _preempt(self) -> None:
-        """Stop the job, and resume it on other nodes."""
-        began_s = time.monotonic()
+    def _preempt(self, *, then_cuts_power: bool) -> None:
+        """Stop the job, and resume it on other nodes. After a power cut, the same checkpoint is resumed again."""
         self._project.undo_edits()  # a resume would report them
         self._totals.update(faults=1)
         self._job.process.terminate()
         assert self._job.exit_codes()[0] == 128 + signal.SIGTERM, self._job.output
         self._job.close()
-        stopped = read_results(self._project.folder, RANKS)[0]
+        assert self._project.results()["results/summary"] == b"stopped", self._job.output
+        stopped_step = self._steps()[0]
+        # A newer checkpoint of the script would be resumed instead, and lacks the optimizer.
+        with self._project.without_saves() if then_cuts_power else contextlib.nullcontext():
+            step = self._resume("preemption")
+            checkpoints = self._job.status()["checkpoints"]
+            assert checkpoints["resumes"] and not checkpoints["steps_lost"], checkpoints
+            assert step >= stopped_step, f"the job had reached step {stopped_step}"
+            if not then_cuts_power:
+                return
+            self._until(
+                lambda: min(self._steps()) > step + STEPS_BEFORE_POWER_CUT, "steps before the power cut"
+            )
+            self._totals.update(faults=1)
+            self._job.close()
+        assert self._resume("power cut") == step, self._job.output
+
+    def _resume(self, fault: str) -> int:
+        """Launch the job again, and return the step of its checkpoint."""
+        began_s = time.monotonic()
         self._launch()
-        checkpoints = self._job.status()["checkpoints"]
-        step, _ = read_results(self._project.folder, RANKS)[0][len(stopped)]
-        self._log(f"  preemption: resumed at step {step}, {time.monotonic() - began_s:.0f} s")
-        assert checkpoints["resumes"] and not checkpoints["steps_lost"], checkpoints
-        assert step >= stopped[-1][0], f"the job had reached step {stopped[-1][0]}"
-        self._totals.update(["after preemption"])
+        [step] = self._until(
+            lambda: [note["step"] for note in self._job.ledger("note") if note.get("event") == "resumed"],
+            "the ledger to have the resume",
+        )
+        step += START_STEP  # the job does not count those of the script's first checkpoint
+        self._log(f"  {fault}: resumed at step {step}, {time.monotonic() - began_s:.0f} s")
+        self._totals.update([f"after {fault}"])
+        return step
 
     # ---- the job's state ----
 
@@ -246,11 +267,15 @@ class WorldCampaign:
     def _compare(self, last_step: int) -> None:
         assert self._steps() == [last_step] * RANKS, f"ended at {self._steps()} instead of {last_step}"
         exact_until = self._exact_until or last_step
-        _torchrun(self._baseline, exact_until)
+        _torchrun(self._baseline, last_step)
         expected = read_results(self._baseline.folder, RANKS)
         for rank, lines in enumerate(read_results(self._project.folder, RANKS)):
-            wrong = set(expected[rank]) ^ {(step, digest) for step, digest in lines if step <= exact_until}
+            steps = [step for step, _ in lines]
+            assert steps == [step for step, _ in expected[rank]], f"rank {rank} has written the steps {steps}"
+            wrong = [line for line in set(expected[rank]) ^ set(lines) if line[0] <= exact_until]
             assert not wrong, f"rank {rank} differs from the baseline: {sorted(wrong)[:2]}"
+        differing = self._baseline.results().items() ^ self._project.results().items()
+        assert not differing, f"the files differ from the baseline's: {sorted(differing)[:4]}"
         self._totals.update(jobs=1, identical=1)
         rest = "" if self._exact_until is None else f", and {last_step - exact_until} after a named change"
         self._log(f"  identical: {exact_until} steps{rest}")

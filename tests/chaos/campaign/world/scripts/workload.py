@@ -1,8 +1,13 @@
-"""The model and data that the scripts share. Each rank appends to `rank-R.txt`, until the step in LAST_STEP_FILE."""
+"""The model and data that the scripts share. Each rank appends to `rank-R.txt`, until the step in LAST_STEP_FILE.
+
+Rank 0 also writes `results/`, in ways that tolerate no repetition. It ends in order on SIGTERM.
+"""
 
 import hashlib
 import json
 import os
+import signal
+import sys
 import time
 from pathlib import Path
 from time import monotonic
@@ -15,13 +20,20 @@ from torch import nn
 
 CONFIG = json.loads(Path("config.json").read_text())
 LAST_STEP_FILE = Path(os.environ["LAST_STEP_FILE"])
+SAVES_ARE_OFF = LAST_STEP_FILE.with_name("saves-are-off")
 FEATURES = 16
 BATCH_SIZE = 2
 MAX_STEPS = 10_000
 PAUSE_S = 0.3  # in each step until the last is known, which leaves the cores to the spares
 DAY_S = 86400
 
+ROWS_PER_WRITE = 7
+SAMPLE_EVERY_STEPS = 4
+
 previous_s = monotonic()
+os.makedirs("results", exist_ok=True)
+table = open("results/table.csv", "a")  # noqa: SIM115 - on all ranks, until they end
+rows = []
 
 
 class Model(nn.Module):
@@ -54,7 +66,40 @@ def checkpoints():
 
 
 def is_save_due(step):
-    return step == CONFIG["first_save"] or bool(CONFIG["save_every"] and step % CONFIG["save_every"] == 0)
+    is_regular = CONFIG["save_every"] and step % CONFIG["save_every"] == 0 and not SAVES_ARE_OFF.exists()
+    return step == CONFIG["first_save"] or bool(is_regular)
+
+
+def write_rows():
+    table.writelines(rows)
+    table.flush()
+    rows.clear()
+
+
+def write_results(step, *, is_last):
+    rows.append(f"{step}\n")
+    if step % SAMPLE_EVERY_STEPS == 0:
+        os.mkdir(f"results/sample-{step}")
+        Path(f"results/sample-{step}/text").write_text(str(step))
+    if is_last or len(rows) == ROWS_PER_WRITE:
+        write_rows()
+    if is_last and step > CONFIG["first_save"]:
+        write_summary("finished")
+
+
+def write_summary(text):
+    with open("results/summary", "x") as summary:
+        summary.write(text)
+
+
+def end_in_order(number, frame):
+    if dist.is_initialized() and dist.get_rank() == 0:
+        write_rows()
+        write_summary("stopped")
+    sys.exit(128 + number)
+
+
+signal.signal(signal.SIGTERM, end_in_order)
 
 
 def end_step(model, step):
@@ -67,7 +112,10 @@ def end_step(model, step):
     previous_s = monotonic()
     with open(f"rank-{dist.get_rank()}.txt", "a") as results:
         results.write(f"{step} {digest}\n")
-    if LAST_STEP_FILE.exists():
-        return step >= int(LAST_STEP_FILE.read_text())
-    time.sleep(PAUSE_S)
-    return False
+    last_step = int(LAST_STEP_FILE.read_text()) if LAST_STEP_FILE.exists() else None
+    is_last = last_step is not None and step >= last_step
+    if dist.get_rank() == 0:
+        write_results(step, is_last=is_last)
+    if last_step is None:
+        time.sleep(PAUSE_S)
+    return is_last
