@@ -270,7 +270,11 @@ class TransparentWorker:
             if self._session.live and not self._session.groups.observing:
                 budget_of(gpu).step_ended()
         if self._takeover is None:
-            self._commits.before_update(point)
+            try:
+                self._commits.before_update(point)
+            except BaseException:
+                self._commits.left_by_error()
+                raise
             return None
         if start.own_check is not None and not start.own_check.at_commit_point(point):
             return None

@@ -34,8 +34,9 @@ def set_aside(job):
     return found
 
 
-def test_stop_leaves_each_row_once_and_keeps_what_the_script_wrote_at_its_end(tmp_path):
-    job = job_in(tmp_path, options=())
+@pytest.mark.parametrize("ending", ["--flag", "--exit"])
+def test_stop_leaves_each_row_once_and_keeps_what_the_script_wrote_at_its_end(tmp_path, ending):
+    job = job_in(tmp_path, ending, options=())
     first = run_protected(tmp_path / "first", job, [Stop(5, number=signal.SIGTERM)])
     stopped = first.files()
     second = run_protected(tmp_path / "second", job, after=first)

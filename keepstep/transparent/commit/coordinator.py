@@ -352,6 +352,10 @@ class CommitCoordinator:
         follows_failure = generation is not None and not (generation.fresh or generation.planned)
         self._begin_segment(is_repeated=follows_failure)
 
+    def left_by_error(self) -> None:
+        """Call if an exception leaves a commit point, so that the script's cleanup follows."""
+        self._files.log_until_exit()
+
     def finish(self) -> None:
         """Wait until every rank's script has ended, so that the code after the last step is protected too."""
         session = self._session

@@ -201,6 +201,27 @@ class Interceptor:
             self.writer = None
             self._timestamps = Timestamps()
 
+    @contextlib.contextmanager
+    def interrupted(self, writer: Callable[[], JournalWriter]) -> Iterator[None]:
+        """Journal a signal handler into `writer`, if it interrupts a commit point or an intercepted call.
+
+        After an exception at a commit point, journaling goes on for the code that handles it.
+        """
+        if self.is_journaled():
+            yield
+            return
+        depth = self.suspended.depth
+        earlier = self.writer
+        self.suspended.depth = 0
+        self.begin_segment(writer)
+        try:
+            yield
+        finally:
+            self.suspended.depth = depth
+            self.writer = earlier or writer
+        if earlier is None:
+            self.end_segment()
+
     def note_open_logs(self) -> None:
         """At a commit point, tell the output tracker about the open files that a snapshot may not hold."""
         streams = [getattr(handler, "stream", None) for handler in live_file_handlers()]

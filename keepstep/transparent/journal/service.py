@@ -118,8 +118,7 @@ class FileJournal:
     def begin_segment(self) -> None:
         """Journal the script's calls from now on."""
         assert self._interceptor is not None
-        if (log := self._interceptor.undo_log) is not None:
-            log.step = self._session.machine.step_count
+        self._advance_undo_log()
         self._interceptor.begin_segment(self._current_writer)
 
     def end_segment(self) -> None:
@@ -137,12 +136,34 @@ class FileJournal:
         self._stop_journaling()
         if self._postponed is not None:
             self._postponed.at_end()
-        if self._interceptor is not None and (log := self._interceptor.undo_log) is not None:
-            if not stop_signal.recently_handled():
-                log.note(ChangeKind.FINISHED)
-            # No replacement repeats the script's exit handlers, but a resumed script does.
-            unstored = JournalWriter(lambda pages, durable: None, self._host)
-            self._interceptor.begin_segment(lambda: unstored)
+        if (log := self._advance_undo_log()) is not None and not stop_signal.recently_handled():
+            log.note(ChangeKind.FINISHED)
+        self.log_until_exit()
+
+    def log_until_exit(self) -> None:
+        """Call if the script goes on outside a segment. No replacement repeats that code, but a resume must undo it."""
+        if (
+            self._interceptor is not None
+            and self._interceptor.writer is None
+            and self._advance_undo_log() is not None
+        ):
+            self._interceptor.begin_segment(self._unstored_writer())
+
+    def _handler_context(self) -> contextlib.AbstractContextManager[object]:
+        if self._interceptor is None or self._advance_undo_log() is None:
+            return contextlib.nullcontext()
+        return self._interceptor.interrupted(self._unstored_writer())
+
+    def _unstored_writer(self) -> Callable[[], JournalWriter]:
+        writer = JournalWriter(lambda pages, durable: None, self._host)
+        return lambda: writer
+
+    def _advance_undo_log(self) -> UndoLog | None:
+        """Give the undo log the current step, before the script's code runs. Returns the log, if there is one."""
+        log = None if self._interceptor is None else self._interceptor.undo_log
+        if log is not None:
+            log.step = self._session.machine.step_count
+        return log
 
     def _stop_journaling(self) -> None:
         if (interceptor := self._interceptor) is None:
@@ -214,6 +235,7 @@ class FileJournal:
         log = UndoLog(state.place, state.attempt, rank=session.rank, worker=session.worker, warn=session.log)
         log.step = session.machine.step_count
         interceptor.undo_log = log
+        stop_signal.handler_context = self._handler_context
         self._update_undo_state()
 
     def _update_undo_state(self) -> None:

@@ -1,6 +1,6 @@
 """Writes its results in many ways, none of which tolerates a repetition. It ends in order on SIGTERM.
 
-With --rotate, it keeps only its newest save.
+With --rotate, it keeps only its newest save. With --exit, its signal handler writes the results and exits.
 """
 
 import atexit
@@ -42,8 +42,22 @@ def save(step):
                 shutil.rmtree(f"saves/{name}")
 
 
+def write_results():
+    if rank == 0:
+        buffered.writelines(rows)
+        os.mkdir("final")
+        Path("final/step").write_text(str(step))
+
+
+def on_sigterm(number, frame):
+    signals.append(number)
+    if "--exit" in sys.argv:
+        write_results()
+        sys.exit(128 + number)
+
+
 signals = []
-signal.signal(signal.SIGTERM, lambda *_: signals.append(True))
+signal.signal(signal.SIGTERM, on_sigterm)
 rank = int(os.environ["RANK"])
 atexit.register(append, f"exits-{rank}.txt", "exit\n")
 dist.init_process_group("gloo")
@@ -79,8 +93,5 @@ for step in range(1, STEPS + 1):
         break
 if step % SAVE_EVERY:
     save(step)
-if rank == 0:
-    buffered.writelines(rows)
-    os.mkdir("final")
-    Path("final/step").write_text(str(step))
+write_results()
 dist.destroy_process_group()

@@ -31,7 +31,11 @@ _FORWARDING_MODULES = frozenset(
 )
 _FORWARDING_FUNCTIONS = frozenset({"exit_join", "finish", "_promoted"})
 # Their OSErrors stand for those of the file system.
-_FILE_MODULES = ("keepstep.transparent.sandbox.", "keepstep.transparent.journal.interception")
+_FILE_MODULES = (
+    "keepstep.transparent.sandbox.",
+    "keepstep.transparent.journal.interception",
+    "keepstep.transparent.journal.replay",
+)
 _DATA_LOADING_PACKAGES = (
     "keepstep.model_aware.loaders.",
     "keepstep.transparent.loaders.",

@@ -152,6 +152,18 @@ CASES = {
         {},
         {"a/b": "1"},
     ),
+    "signal handler at a commit point": (
+        'f = open("a", "a"); commit(); writer = interceptor.writer; interceptor.end_segment()\n'
+        'with interceptor.interrupted(writer): f.write("1"); write("b", "2")\n'
+        'assert "write" not in vars(f.buffer.raw)',
+        {"a": ""},
+        {"a.tail": "1", "b": "2"},
+    ),
+    "signal handler in a call": (
+        'commit()\nwith interception.bypassed(), interceptor.interrupted(interceptor.writer): write("a", "1")',
+        {},
+        {"a": "1"},
+    ),
     "end of the log lost": (
         'write("a", "1"); commit(); write("a", "2"); lose_log(); write("a", "3"); os._exit(0)',
         {"a": "1"},
