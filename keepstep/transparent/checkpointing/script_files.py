@@ -27,7 +27,7 @@ from keepstep.transparent.journal.postponed import MAX_POSTPONED, PostponedFiles
 from keepstep.transparent.journal.service import attempt_name, job_place
 from keepstep.transparent.journal.set_aside import SetAside
 from keepstep.transparent.journal.undo import FileUndo, UndoResult
-from keepstep.transparent.journal.undo_log import ChangeKind
+from keepstep.transparent.journal.undo_log import LoggedEffect
 from keepstep.transparent.problems import list_reasons
 from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.transparent.session import TransparentSession
@@ -66,7 +66,7 @@ class ScriptFiles:
         store, world_size = self._session.store, self._session.world_size
         assert store is not None
         own = self._read()
-        self._rewritten = {change.path for change in own.changes if change.kind is ChangeKind.REWRITE}
+        self._rewritten = {change.path for change in own.changes if change.kind is LoggedEffect.REWRITE}
         if self._rank == 0:
             work = self._distribute(own)
         else:

@@ -38,7 +38,7 @@ from keepstep.transparent.journal.operations import (
 from keepstep.transparent.journal.outputs import live_file_handlers, output_tracker
 from keepstep.transparent.journal.replay import FileReplay, opening_effect
 from keepstep.transparent.journal.timestamps import Timestamps
-from keepstep.transparent.journal.undo_log import ChangeKind, UndoLog, head_of
+from keepstep.transparent.journal.undo_log import LoggedEffect, UndoLog, head_of
 from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.sandbox import file_api, kernel, native, paths, places
 from keepstep.transparent.sandbox.originals import posix
@@ -337,7 +337,7 @@ class Interceptor:
             with contextlib.suppress(OSError):  # it has no position, as with a log into a pipe
                 # Only now is the offset known, because other ranks may append too.
                 head = head_of(_bytes_of(data)[:count])
-                log.note_write(ChangeKind.APPEND, _path_of(raw), raw.tell() - count, count, head)
+                log.note_write(LoggedEffect.APPEND, _path_of(raw), raw.tell() - count, count, head)
         return count
 
     def _continue(self, reference: weakref.ref[Any], position: list[int], data: Any) -> int:
@@ -350,10 +350,10 @@ class Interceptor:
             # A resume does not repeat what a thread has begun before the checkpoint, such as a save.
             if raw.tell() - count == position[0] and self._is_repeated_thread():
                 head = head_of(_bytes_of(data)[:count])
-                log.note_write(ChangeKind.WRITE, _path_of(raw), position[0], count, head)
+                log.note_write(LoggedEffect.WRITE, _path_of(raw), position[0], count, head)
                 position[0] += count
             else:
-                log.note(ChangeKind.REWRITE, _path_of(raw))
+                log.note(LoggedEffect.REWRITE, _path_of(raw))
                 position[0] = -1
         return count
 
@@ -376,7 +376,7 @@ class Interceptor:
             if log is not None and raw is None:
                 _note_opened_log(log, path, before)
             elif log is not None and raw.closed:
-                log.note(ChangeKind.UNRECORDED, target=f"{path} was rotated")
+                log.note(LoggedEffect.UNRECORDED, target=f"{path} was rotated")
 
     def _change(
         self,
@@ -565,9 +565,11 @@ class Interceptor:
                 return original(None, flags)
             if (log := self.undo_log) is not None:
                 if found is not None and appends_unseen and effect is Effect.UPDATE:
-                    log.note_write(ChangeKind.APPEND, path, found.st_size, 0)  # a resume then names the file
+                    log.note_write(
+                        LoggedEffect.APPEND, path, found.st_size, 0
+                    )  # a resume then names the file
                 else:
-                    log.note(ChangeKind.REWRITE if exists else ChangeKind.CREATE, path)
+                    log.note(LoggedEffect.REWRITE if exists else LoggedEffect.CREATE, path)
             return self._journal(effect, path, "", functools.partial(original, None, flags))
 
     # ---- a replay -------------------------------------------------------------------------------
@@ -678,23 +680,23 @@ def covers(path: str) -> bool:
 def _with_undo_log(log: UndoLog, effect: Effect, path: str, target: str, original: Callable[[], Any]) -> Any:
     """Make a change of a name. It is logged beforehand only if a wrong entry does no harm, or if it takes long."""
     if effect is Effect.MKDIR and callers.tolerates_existing_file():
-        log.note(ChangeKind.ENSURE, path)
+        log.note(LoggedEffect.ENSURE, path)
         return original()
     if effect in CREATIONS or effect is Effect.RMTREE:
-        log.note(ChangeKind.CREATE if effect in CREATIONS else ChangeKind.REMOVE, path)
+        log.note(LoggedEffect.CREATE if effect in CREATIONS else LoggedEffect.REMOVE, path)
         return original()
     if effect is not Effect.RENAME:
         result = original()
-        log.note(ChangeKind.REMOVE, path)
+        log.note(LoggedEffect.REMOVE, path)
         return result
     state = FileState.of(path)
     replaces = paths.status(target) is not None
     result = original()
     if state is None or path == target or not covers(path):  # it comes from a library's cache, for example
-        log.note(ChangeKind.REWRITE if replaces else ChangeKind.CREATE, target)
+        log.note(LoggedEffect.REWRITE if replaces else LoggedEffect.CREATE, target)
         return result
     if replaces:
-        log.note(ChangeKind.REMOVE, target)
+        log.note(LoggedEffect.REMOVE, target)
     log.note_rename(path, target, state)
     return result
 
@@ -704,9 +706,9 @@ def _note_opened_log(log: UndoLog, path: str, before: FileState | None) -> None:
     if (after := FileState.of(path)) is None or after == before:
         return
     if before is None:
-        log.note(ChangeKind.CREATE, path)
+        log.note(LoggedEffect.CREATE, path)
     elif after.size_bytes > before.size_bytes:
-        log.note_write(ChangeKind.APPEND, path, before.size_bytes, after.size_bytes - before.size_bytes)
+        log.note_write(LoggedEffect.APPEND, path, before.size_bytes, after.size_bytes - before.size_bytes)
 
 
 def _path_of(raw: io.FileIO) -> str:

@@ -17,11 +17,11 @@ from typing import Any, NamedTuple
 
 from keepstep.checkpoint import layout
 from keepstep.transparent.journal import storage, undo_log
-from keepstep.transparent.journal.undo_log import ChangeKind, JobPlace, LoggedChange, LogHeader
+from keepstep.transparent.journal.undo_log import JobPlace, LoggedChange, LoggedEffect, LogHeader
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.originals import posix
 
-WRITES = (ChangeKind.APPEND, ChangeKind.WRITE)
+WRITES = (LoggedEffect.APPEND, LoggedEffect.WRITE)
 _MAX_WARNINGS = 20
 _LAG_NS = int(undo_log.SYNC_INTERVAL_S * 10**9)
 # Other threads and programs may write until the job ends. After a crash, its end is known only roughly.
@@ -49,7 +49,7 @@ class PastChange:
         missing_until_ns: Until when it may have done so.
     """
 
-    kind: ChangeKind
+    kind: LoggedEffect
     path: str
     target: str
     step: int
@@ -92,7 +92,7 @@ class RankChanges:
     @classmethod
     def decode(cls, data: bytes) -> RankChanges:
         host, changes, *rest = json.loads(zlib.decompress(data))
-        return cls(host, [PastChange(ChangeKind(kind), *fields) for kind, *fields in changes], *rest)
+        return cls(host, [PastChange(LoggedEffect(kind), *fields) for kind, *fields in changes], *rest)
 
 
 def _undone_directory(checkpoints: str) -> str:
@@ -201,7 +201,7 @@ class ChangeReader:
                 if fields is None:
                     self._warn(f"{path} is damaged")
                     continue
-                change = LoggedChange(fields[0], fields[1], ChangeKind(fields[2]), *fields[3:])
+                change = LoggedChange(fields[0], fields[1], LoggedEffect(fields[2]), *fields[3:])
                 is_undone = last_step is not None and change.step >= last_step
                 if change.step >= first_step and change.time_ns > first_ns and not is_undone:
                     self._found.attempts[attempt] = first_step
@@ -215,11 +215,11 @@ class ChangeReader:
         for header, logged in self._entries(attempt, logs):
             last_ns = max(last_ns, logged.time_ns)
             self._attempts_ns.setdefault(attempt, logged.time_ns)
-            if logged.kind is ChangeKind.EXIT:
+            if logged.kind is LoggedEffect.EXIT:
                 is_complete = True
-            elif logged.kind is ChangeKind.FINISHED:
+            elif logged.kind is LoggedEffect.FINISHED:
                 found.finished_step = logged.step
-            elif logged.kind is ChangeKind.UNRECORDED:
+            elif logged.kind is LoggedEffect.UNRECORDED:
                 self._warn(f"the undo log is incomplete ({logged.target})")
             elif (change := self._located(header, logged, attempt, worker)) is not None:
                 self._add(change, writes)

@@ -29,7 +29,7 @@ from keepstep.transparent.journal.outputs import live_file_handlers, output_trac
 from keepstep.transparent.journal.postponed import PostponedFiles, UndoState
 from keepstep.transparent.journal.replay import FileReplay, is_temporary
 from keepstep.transparent.journal.set_aside import SetAside
-from keepstep.transparent.journal.undo_log import ChangeKind, JobPlace, LoggedChange, UndoLog
+from keepstep.transparent.journal.undo_log import JobPlace, LoggedChange, LoggedEffect, UndoLog
 from keepstep.transparent.journal.written_inputs import WrittenInputs
 from keepstep.transparent.problems import end_protection_after
 from keepstep.transparent.process import launch
@@ -95,7 +95,7 @@ class FileJournal:
         log = interceptor.undo_log
         if log is not None and self._postponed is not None and generation.fresh:
             for file in self._postponed.files.values():  # for a resume from a checkpoint before their steps
-                log.add(LoggedChange(file.step, time.time_ns(), ChangeKind.POSTPONED, file.path))
+                log.add(LoggedChange(file.step, time.time_ns(), LoggedEffect.POSTPONED, file.path))
         history = History.decode(record.route.files)
         self._resumed = history.pauses is not None
         # A migration's source has stopped at the commit point.
@@ -137,7 +137,7 @@ class FileJournal:
         if self._postponed is not None:
             self._postponed.at_end()
         if (log := self._advance_undo_log()) is not None and not stop_signal.recently_handled():
-            log.note(ChangeKind.FINISHED)
+            log.note(LoggedEffect.FINISHED)
         self.log_until_exit()
 
     def log_until_exit(self) -> None:
@@ -193,7 +193,7 @@ class FileJournal:
             self._stop_journaling()
             self._interceptor.uninstall()
             if (log := self._interceptor.undo_log) is not None:
-                log.note(ChangeKind.UNRECORDED, target=f"protection ended after step {log.step}")
+                log.note(LoggedEffect.UNRECORDED, target=f"protection ended after step {log.step}")
                 self._interceptor.undo_log = None
             if self._resumed:
                 self._interceptor.keep_forgiving()
@@ -330,7 +330,8 @@ def _note_creations(log: UndoLog, journal: SegmentJournal) -> None:
         is_creation = operation.effect in CREATIONS or operation.effect is Effect.WRITE
         if is_creation and operation.creates_file and not operation.error:
             log.note(
-                ChangeKind.ENSURE if operation.effect is Effect.MKDIR else ChangeKind.CREATE, operation.path
+                LoggedEffect.ENSURE if operation.effect is Effect.MKDIR else LoggedEffect.CREATE,
+                operation.path,
             )
 
 

@@ -18,7 +18,7 @@ from keepstep.transparent.journal.logged_changes import WRITES, PastChange, Rank
 from keepstep.transparent.journal.past import lineage
 from keepstep.transparent.journal.postponed import MAX_POSTPONED, PostponedFile
 from keepstep.transparent.journal.set_aside import SetAside, newer_file
-from keepstep.transparent.journal.undo_log import ChangeKind
+from keepstep.transparent.journal.undo_log import LoggedEffect
 from keepstep.transparent.sandbox import checkpoints, paths
 from keepstep.transparent.sandbox.originals import files, posix
 
@@ -87,15 +87,15 @@ class _TrackedFiles:
         path = change.path
         if change.kind in WRITES:
             self._track(path).writes.append(change)
-        elif change.kind is ChangeKind.POSTPONED:
+        elif change.kind is LoggedEffect.POSTPONED:
             self.postponed.add(path)
             self._place(path, _TrackedFile(None, change.step))
-        elif change.kind in (ChangeKind.CREATE, ChangeKind.ENSURE):
+        elif change.kind in (LoggedEffect.CREATE, LoggedEffect.ENSURE):
             earlier = self.by_path.get(path)
             if earlier is None or not earlier.created_ns:  # several ranks may log one creation
-                may_exist = change.kind is ChangeKind.ENSURE
+                may_exist = change.kind is LoggedEffect.ENSURE
                 self._place(path, _TrackedFile(None, change.step, change.time_ns, may_exist))
-        elif change.kind is ChangeKind.RENAME:
+        elif change.kind is LoggedEffect.RENAME:
             moved = self._take(path)
             moved[""].rename = change
             moved[""].step = change.step
@@ -104,7 +104,7 @@ class _TrackedFiles:
         else:
             removed = self._take(path)
             self.destroyed.update(file.origin for file in removed.values() if file.origin is not None)
-            if change.kind is ChangeKind.REWRITE:
+            if change.kind is LoggedEffect.REWRITE:
                 file = removed[""] if removed[""].origin is None else _TrackedFile(None, change.step)
                 file.writes.clear()
                 self._place(path, file)
@@ -209,7 +209,7 @@ class FileUndo:
         start = min(write.start for write in writes)
         if found.st_size == start or not stat.S_ISREG(found.st_mode):
             return
-        if any(write.kind is ChangeKind.WRITE for write in writes) and len({w.rank for w in writes}) > 1:
+        if any(write.kind is LoggedEffect.WRITE for write in writes) and len({w.rank for w in writes}) > 1:
             self.result.left[path] = "several ranks write it without appending"
         elif found.st_mtime_ns > self._found.ended_ns or not _has_only_writes(path, found, writes):
             self.result.left[path] = _CHANGED

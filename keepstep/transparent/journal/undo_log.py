@@ -45,7 +45,7 @@ _HEAD_BYTES = 64
 _SIGNATURE_CHARS = 16
 
 
-class ChangeKind(enum.StrEnum):
+class LoggedEffect(enum.StrEnum):
     """The kind of a `LoggedChange`. The values are stored."""
 
     CREATE = "create"
@@ -61,7 +61,7 @@ class ChangeKind(enum.StrEnum):
     EXIT = "exit"  # the log is complete
 
 
-_ENDS = (ChangeKind.FINISHED, ChangeKind.EXIT)
+_ENDS = (LoggedEffect.FINISHED, LoggedEffect.EXIT)
 
 
 class LoggedChange(NamedTuple):
@@ -76,7 +76,7 @@ class LoggedChange(NamedTuple):
 
     step: int
     time_ns: int
-    kind: ChangeKind
+    kind: LoggedEffect
     path: str = ""
     target: str = ""
     start: int = 0
@@ -160,15 +160,17 @@ class UndoLog:
         self._has_warned = False
         self._thread.start()
 
-    def note(self, kind: ChangeKind, path: str = "", target: str = "") -> None:
+    def note(self, kind: LoggedEffect, path: str = "", target: str = "") -> None:
         self.add(LoggedChange(self.step, time.time_ns(), kind, path, target))
 
     def note_rename(self, path: str, target: str, state: FileState) -> None:
         identity = (state.inode, state.size_bytes, state.modified_ns)
-        self.add(LoggedChange(self.step, time.time_ns(), ChangeKind.RENAME, path, target, identity=identity))
+        self.add(
+            LoggedChange(self.step, time.time_ns(), LoggedEffect.RENAME, path, target, identity=identity)
+        )
 
     def note_write(
-        self, kind: ChangeKind, path: str, start: int, size_bytes: int, head: Sequence[int] = ()
+        self, kind: LoggedEffect, path: str, start: int, size_bytes: int, head: Sequence[int] = ()
     ) -> None:
         self.add(LoggedChange(self.step, time.time_ns(), kind, path, "", start, size_bytes, head))
 
@@ -180,11 +182,13 @@ class UndoLog:
             self._queue.put(change)
         elif not self._is_full:
             self._is_full = True
-            self._queue.put(LoggedChange(self.step, change.time_ns, ChangeKind.UNRECORDED, target=_TOO_SLOW))
+            self._queue.put(
+                LoggedChange(self.step, change.time_ns, LoggedEffect.UNRECORDED, target=_TOO_SLOW)
+            )
 
     def close(self) -> None:
         """Write the rest, at the end of the process. On storage that hangs, the log ends as after a crash."""
-        self.note(ChangeKind.EXIT)
+        self.note(LoggedEffect.EXIT)
         self._queue.put(None)
         self._thread.join(_EXIT_WAIT_S)
 
@@ -218,7 +222,7 @@ class UndoLog:
             self._failure = None
         except (OSError, UntrustedError) as error:
             self._close_file()
-            self._failure = LoggedChange(0, 0, ChangeKind.UNRECORDED, target=str(error))
+            self._failure = LoggedChange(0, 0, LoggedEffect.UNRECORDED, target=str(error))
             if not self._has_warned:
                 self._has_warned = True
                 self._warn(

@@ -20,6 +20,17 @@ STEPS = 30
 SAVE_EVERY = 4
 
 
+class ConsoleCopy:
+    def __init__(self, name):
+        self.file = open(name, "w")  # noqa: SIM115
+
+    def write(self, text):
+        return self.file.write(text)
+
+    def flush(self):
+        self.file.flush()
+
+
 def append(name, text):
     with open(name, "a") as file:
         file.write(text)
@@ -52,6 +63,7 @@ def write_results():
 def on_sigterm(number, frame):
     signals.append(number)
     if "--exit" in sys.argv:
+        signal.signal(number, signal.SIG_IGN)  # the launcher sends one too
         write_results()
         sys.exit(128 + number)
 
@@ -66,6 +78,7 @@ logging.getLogger().addFilter(lambda record: record.msg.startswith("step"))
 shared = open("shared.csv", "a")  # noqa: SIM115
 buffered = open("buffered.csv", "a")  # noqa: SIM115
 written = open(f"written-{rank}.csv", "w")  # noqa: SIM115
+sys.stdout = ConsoleCopy(f"console-{rank}.txt")
 rows = []
 torch.manual_seed(0)
 model = nn.parallel.DistributedDataParallel(nn.Linear(8, 1))
@@ -80,6 +93,7 @@ for step in range(1, STEPS + 1):
         if turn == rank:
             print(row, end="", file=shared, flush=True)
         dist.barrier()
+    print("step", step)
     rows.append(row)
     written.write(row)
     append(f"reopened-{rank}.csv", row)

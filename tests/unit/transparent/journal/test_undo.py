@@ -212,9 +212,10 @@ def test_undo_that_was_interrupted_is_completed(job, monkeypatch, renames):
     job.run(ROTATION)
     remaining = [None] * renames
     rename = posix.rename
-    with monkeypatch.context() as patch, pytest.raises(IndexError):
+    with monkeypatch.context() as patch:
         patch.setattr(posix, "rename", lambda *names: remaining.pop() or rename(*names))
-        job.undo()
+        with pytest.raises(IndexError):
+            job.undo()
     job.undo()
     assert (job.files(), job.kept()) == CASES["rotated"][1:]
 
@@ -357,7 +358,7 @@ write("b", "2")
 
 
 def test_rank_that_changes_no_file_has_no_log(job):
-    job.run("commit(); log.note(undo_log.ChangeKind.FINISHED)")
+    job.run("commit(); log.note(undo_log.LoggedEffect.FINISHED)")
     assert not (job.checkpoints / "undo-log").exists()
 
 
@@ -402,7 +403,7 @@ class TestSaveThatHasReplacedAnOlderOne:
 
 
 def test_results_of_a_finished_script_stay_until_its_last_step(job):
-    job.run('commit(); commit(); write("model", "1", "w"); log.note(undo_log.ChangeKind.FINISHED)')
+    job.run('commit(); commit(); write("model", "1", "w"); log.note(undo_log.LoggedEffect.FINISHED)')
     assert [file.step for file in job.undo().postponed] == [2] and job.files() == {"model": "1"}
 
 

@@ -93,6 +93,7 @@ def write_summary(text):
 
 
 def end_in_order(number, frame):
+    signal.signal(number, signal.SIG_IGN)
     if dist.is_initialized() and dist.get_rank() == 0:
         write_rows()
         write_summary("stopped")
