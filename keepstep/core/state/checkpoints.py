@@ -1,4 +1,4 @@
-"""What the controller knows about checkpoints. The rules that use it are in `keepstep.core.checkpoints`."""
+"""What the controller knows about checkpoints. The rules that use it are in `keepstep.core.job.checkpointing`."""
 
 from __future__ import annotations
 
