@@ -10,10 +10,12 @@ from typing import Any
 import pytest
 from markdown.extensions.toc import slugify
 
+import keepstep
 from docs.hooks import source_files
 from keepstep.cli.launch_options import LaunchCommand
 from keepstep.cli.main import COMMANDS, app, command_of
 from keepstep.config.script_check import LAUNCHERS
+from tests.compat.interface import PYTHON_NAMES
 
 ROOT = Path(__file__).resolve().parents[3]
 DOCS = ROOT / "docs"
@@ -171,3 +173,9 @@ def test_readme_answers_a_newcomers_questions_before_the_quick_start() -> None:
         "What does a recovery cost?",
         "From which size does it pay?",
     ]
+
+
+def test_api_page_lists_every_public_name() -> None:
+    page = read(DOCS / "reference/python-api.md")
+    public = {*keepstep.__all__, *PYTHON_NAMES, *" ".join(PYTHON_NAMES.values()).split()}
+    assert [name for name in sorted(public) if not re.search(rf"[`.]{re.escape(name)}\b", page)] == []
