@@ -24,6 +24,7 @@ from benchmarks.support.commit_cpu import commit_cpu
 from benchmarks.support.common import Options, schedule_equally, start, table, write_results
 from benchmarks.support.drill_cpu import drill_cpu
 from benchmarks.support.history_cpu import history_cpu
+from benchmarks.support.late_recovery import late_recovery
 from benchmarks.support.recovery_points import recovery_points
 from benchmarks.support.sharded_recovery import sharded_recovery
 from benchmarks.support.stepped_job import KEEPSTEP, TORCHRUN, SteppedJob, stepped_job
@@ -175,6 +176,8 @@ SEPARATE_FIGURES = {
     "recovery_over_start": recovery_points,
     "sharded_recovery_ratio": sharded_recovery,
     "stop_over_kill": stopped_rank,
+    "late_recovery_ratio": late_recovery,
+    "loader_save_added": late_recovery,
 }
 
 
@@ -201,7 +204,7 @@ def main(options: Options, only: str | None) -> None:
         if not options.quick:
             figures |= commit_cpu(folder) | drill_cpu(folder) | history_cpu(folder)
             figures |= trainer_recovery(folder, quick=False) | recovery_points(folder, quick=False)
-            figures |= stopped_rank(folder, quick=False)
+            figures |= stopped_rank(folder, quick=False) | late_recovery(folder, quick=False)
         figures |= sharded_recovery(folder, quick=options.quick)
         if size.late:
             figures |= early_and_late(folder, size)

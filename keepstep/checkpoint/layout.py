@@ -23,7 +23,8 @@ TRIAL_PREFIX = ".keepstep-trial-"  # beside the checkpoints, while a node tries 
 
 _MARKER_PREFIX = ".keepstep-"
 _OWN_FILE = re.compile(
-    r"(manifest\.(json|draft)|SHA256SUMS|ABANDONED|\.metadata(\.claim)?|rank-\d+\.(json|state)|[0-9a-f]{32}\.distcp)"
+    r"(manifest\.(json|draft)|SHA256SUMS|ABANDONED|\.metadata(\.claim)?|"
+    r"rank-\d+\.(json|state|[0-9a-f]{32}\.buffer)|[0-9a-f]{32}\.distcp)"
     r"((\.[0-9a-f]{8})?\.tmp)?"
 )
 
@@ -36,6 +37,11 @@ def index_file(rank: int) -> str:
 def state_file(rank: int) -> str:
     """Return the name of the file with a rank's state other than tensors."""
     return f"rank-{rank}.state"
+
+
+def buffer_file(rank: int, digest: str) -> str:
+    """Return the name of the file with the buffer of one of a rank's data loaders."""
+    return f"rank-{rank}.{digest[:32]}.buffer"
 
 
 def metadata_draft(rank: int) -> str:

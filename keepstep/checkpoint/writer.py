@@ -10,7 +10,7 @@ import itertools
 import json
 import os
 from array import array
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -97,6 +97,7 @@ class CheckpointPart:
     Attributes:
         blobs: State other than tensors, by name. A sequence of buffers is concatenated.
         info: JSON values that describe the part.
+        files: The names and contents of further files. Each is written before the next is requested.
     """
 
     rank: int
@@ -107,6 +108,7 @@ class CheckpointPart:
     pieces: Sequence[Piece]
     blobs: Mapping[str, Buffer | Sequence[Buffer]] = dataclasses.field(default_factory=dict)
     info: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    files: Iterable[tuple[str, Buffer]] = ()
 
 
 def write_part(path: Path, part: CheckpointPart) -> int:
@@ -142,6 +144,10 @@ class _PartWriter:
 
     def write(self) -> int:
         part = self._part
+        for name, content in part.files:
+            with self._private_file(name) as stream:
+                stream.write(content)
+            del content
         blobs = self._write_blobs()
         batches = _batches(part.pieces)
         tensors: dict[str, dict[str, Any]] = {}
@@ -165,18 +171,23 @@ class _PartWriter:
         return len(data) + sum(file["bytes"] for file in self._written.values())
 
     def _write_blobs(self) -> dict[str, data_files.Range]:
-        path, ranges = self._path / layout.state_file(self._part.rank), {}
-        # Private, because a transparent-mode snapshot may include the script's credentials.
-        with layout.open_private(path) as file:
-            self.created.append(path)
-            stream = data_files.ChecksumStream(file)
+        ranges = {}
+        with self._private_file(layout.state_file(self._part.rank)) as stream:
             for name, blob in self._part.blobs.items():
                 start = stream.tell()
                 for buffer in [blob] if isinstance(blob, Buffer) else blob:
                     stream.write(buffer)
                 ranges[name] = (start, stream.tell() - start)
-            self._written[path.name] = dataclasses.asdict(stream.finish())
         return ranges
+
+    @contextlib.contextmanager
+    def _private_file(self, name: str) -> Iterator[data_files.ChecksumStream]:
+        """Yield a new file that only its owner can read, because a snapshot may include the script's credentials."""
+        with layout.open_private(self._path / name) as file:
+            self.created.append(self._path / name)
+            stream = data_files.ChecksumStream(file)
+            yield stream
+            self._written[name] = dataclasses.asdict(stream.finish())
 
     def _write_batch(self, pieces: Sequence[Piece]) -> dict[str, dict[str, Any]]:
         """Write one data file unless another rank has claimed it. Returns the pieces' index entries."""

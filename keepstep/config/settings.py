@@ -556,8 +556,8 @@ SETTINGS = (
         parse=parsers.size,
         metavar="SIZE",
         default_text="0",
-        description="Most host memory that mirrors may use on this node, such as 64GiB; 0 means as much as "
-        "the node can spare.",
+        description="Most host memory that mirrors and copies of shuffle buffers may use on this node, such as "
+        "64GiB; 0 means as much as the node can spare.",
     ),
     Setting(
         name="labels",

@@ -251,6 +251,11 @@ class RouteTracker:
         self._previous: CommitState | None = None  # None if it cannot be restored
         self._unreachable: dict[str, Problem] = {}  # by site
 
+    @property
+    def waypoint_count(self) -> int:
+        """The number of earlier snapshots that a warm-up restores."""
+        return len(self._route.waypoints)
+
     def resume(self, record: CommitRecord) -> None:
         """Continue from the record of the worker that this one replaces."""
         self._route = record.route

@@ -18,6 +18,7 @@ from typing import Any, cast
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.process.clocks import ClockReading
 from keepstep.wire.chunks import CHUNK_BYTES, Chunk, pack_index
+from keepstep.worker.backup.buffers import BufferCopy
 from keepstep.worker.backup.chunks import ChunkWriter
 from keepstep.worker.session.session import Session
 
@@ -89,6 +90,7 @@ class CommitRecord:
     Attributes:
         journal: The pages of the rank's file operations since the commit point. No checkpoint holds them.
         identity: The script's encoded identity, if the record may be saved after the rank has died.
+        buffers: The copies of data loaders' buffers that its snapshots refer to.
         segment_history: The rank's encoded `SegmentHistory`.
         outputs: The pages of the rank's `CommittedOutput`, if it has lately written to shared storage.
         rereading_s: About how long a restore would read data again.
@@ -103,6 +105,7 @@ class CommitRecord:
     outputs: tuple[bytes, ...] = ()
     rereading_s: float = 0.0
     undo: bytes = b""
+    buffers: tuple[BufferCopy, ...] = ()
 
 
 class RecordCodec:
@@ -141,6 +144,7 @@ class RecordCodec:
             **({"identity": pages.add(record.identity)} if record.identity else {}),
             **({"outputs": pages.add_all(record.outputs)} if record.outputs else {}),
             **({"undo": pages.add(record.undo)} if record.undo else {}),
+            **({"buffers": [copy.to_stored() for copy in record.buffers]} if record.buffers else {}),
             "sizes": [len(page) for page in pages.pages],
         }
         contents["groups"] = groups = self._group(pages.pages)
@@ -229,6 +233,7 @@ class RecordCodec:
             tuple(pages[number] for number in contents.get("outputs", ())),
             rereading_s=contents.get("rereading_s", 0.0),
             undo=pages[contents["undo"]] if "undo" in contents else b"",
+            buffers=tuple(map(BufferCopy.from_stored, contents.get("buffers", ()))),
         )
 
     def _journal(self, data: bytes, at: int) -> tuple[bytes, ...]:

@@ -27,6 +27,7 @@ from keepstep.transparent.collectives.store import default_store
 from keepstep.transparent.commit.coordinator import CommitCoordinator
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.loaders import rereading
+from keepstep.transparent.loaders.copies import keeper
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
 from keepstep.transparent.process import compiler_loading, gpu_choice, script_environment
@@ -44,6 +45,7 @@ from keepstep.transparent.takeover.sequence import Takeover
 from keepstep.transparent.takeover.warmup import Restored
 from keepstep.transparent.tensors import TensorState
 from keepstep.wire.memory.shared_memory import Phase
+from keepstep.worker.backup.buffers import BufferClient
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.process import output
 from keepstep.worker.process.connections.agent_client import Identity
@@ -81,6 +83,7 @@ class TransparentWorker:
         rereading.report_to(
             session.link.send, worker=session.worker, rank=self._rank, world_size=session.world_size
         )
+        keeper.open(BufferClient(session.directory), self._rank, session.log)
 
         tensors = TensorState(session)
         collectives = Collectives(session, tensors.peers.shards)

@@ -153,3 +153,38 @@ class MirrorReply:
     file: MirrorFile | None = None
     unshared_reason: str | None = None
     extents: tuple[MirrorExtent, ...] = ()
+
+
+@message("BufferPut")
+class BufferPut:
+    """In place of `MirrorOpen`: store a copy of a data loader's buffer.
+
+    The first `BufferReply` admits it. Its bytes follow unframed, then a frame with its name, and then a second reply.
+    """
+
+    rank: int
+    size_bytes: int
+
+
+@message("BufferGet")
+class BufferGet:
+    """In place of `MirrorOpen`: request such a copy. Its bytes follow the reply, unframed."""
+
+    rank: int
+    name: str
+
+
+@message("BufferKeep")
+class BufferKeep:
+    """In place of `MirrorOpen`: delete all of a rank's copies but these. The reply names those that are left."""
+
+    rank: int
+    names: tuple[str, ...] = ()
+
+
+@message("BufferReply")
+class BufferReply:
+    """The result of a request for copies of buffers."""
+
+    error: str = ""
+    names: tuple[str, ...] = ()

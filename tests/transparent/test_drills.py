@@ -73,6 +73,7 @@ NOT_DRILLED_HERE = {
     "example-hf_trainer.py": "drilled in test_examples.py",
     "example-lightning_trainer.py": "drilled in test_examples.py",
     "example-plain.py": "drilled in test_examples.py",
+    "buffered.py": "drilled in test_buffers.py",
     "helper_threads.py": "drilled in test_heap.py",
     "hidden_state.py": "drilled in test_heap.py",
     "imports_first.py": "drilled in test_forked_spares.py",

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NoReturn
 
+from keepstep.agent.mirrors.buffers import BufferRefusedError
 from keepstep.agent.mirrors.store import MirrorHandle, MirrorStore, RejectedError, Value
 from keepstep.errors import WireError
 from keepstep.wire import codec
@@ -22,6 +23,10 @@ from keepstep.wire.mirrors import (
     MAX_KEY_CHARS,
     MAX_MAPPED_ENTRIES,
     MAX_META_BYTES,
+    BufferGet,
+    BufferKeep,
+    BufferPut,
+    BufferReply,
     MirrorEntry,
     MirrorGet,
     MirrorJoin,
@@ -38,6 +43,7 @@ STALL_TIMEOUT_S = 60.0  # without progress in the middle of a request
 MAX_CONNECTIONS = 1024
 _CLOSE_TIMEOUT_S = 2.0
 _SKIP_BYTES = 2 << 20
+_CHECKED_BYTES = 64 << 20  # of a buffer, between two readings of the free memory
 
 log = logging.getLogger(__name__)
 
@@ -136,6 +142,10 @@ class _Session:
 
     def run(self, world_size: int) -> None:
         request = codec.decode(self._connection.receive_frame())
+        if isinstance(request, BufferPut | BufferGet | BufferKeep):
+            self._connection.set_timeout(STALL_TIMEOUT_S)
+            self._serve_buffers(request, world_size)
+            return
         try:
             if isinstance(request, MirrorJoin):
                 handle = self._store.join(request.rank, self._worker, request.writer)
@@ -156,6 +166,37 @@ class _Session:
                 self._store.close(handle)
         except RejectedError as error:
             self._connection.send_message(MirrorReply(error=str(error), refused=error.refused))
+
+    def _serve_buffers(self, request: BufferPut | BufferGet | BufferKeep, world_size: int) -> None:
+        connection, buffers = self._connection, self._store.buffers
+        if not 0 <= request.rank < world_size:
+            connection.send_message(BufferReply(error=f"there is no rank {request.rank}"))
+        elif isinstance(request, BufferKeep):
+            connection.send_message(BufferReply(names=buffers.keep(request.rank, set(request.names))))
+        elif isinstance(request, BufferPut):
+            try:
+                self._receive_buffer(request)
+            except BufferRefusedError as error:
+                connection.send_message(BufferReply(error=str(error)))
+        elif (memory := buffers.get(request.rank, request.name)) is None:
+            connection.send_message(BufferReply(error="the copy is not here"))
+        else:
+            connection.send_message(BufferReply())
+            connection.send(memoryview(memory))
+
+    def _receive_buffer(self, request: BufferPut) -> None:
+        connection, buffers = self._connection, self._store.buffers
+        if request.size_bytes <= 0:
+            raise WireError("the size of a buffer is out of bounds")
+        with buffers.arriving(request.size_bytes) as memory:
+            connection.send_message(BufferReply())
+            for start in range(0, request.size_bytes, _CHECKED_BYTES):
+                if start and not buffers.has_room():
+                    raise BufferRefusedError("memory has run short")
+                connection.receive_into(memoryview(memory)[start : start + _CHECKED_BYTES])
+            name = connection.receive_frame(MAX_KEY_CHARS).decode(errors="replace")
+            buffers.add(request.rank, name, memory)
+        connection.send_message(BufferReply())
 
     def _serve(self, handle: MirrorHandle, request: MirrorOpen) -> None:
         connection = self._connection

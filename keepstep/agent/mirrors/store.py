@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
 from keepstep.agent.mirrors.arena import Arena
+from keepstep.agent.mirrors.buffers import BufferStore
 from keepstep.core.text import size
 from keepstep.errors import KeepstepError
 from keepstep.inputs.host_memory import MAX_CHECK_INTERVAL_S, HostMemory, read_host_memory
@@ -88,12 +89,16 @@ class MirrorStore:
 
     Args:
         limit_bytes: The most that all mirrors together may reserve, or 0 for what the host allows.
+
+    Attributes:
+        buffers: The copies of data loaders' buffers, which get the memory that the mirrors leave.
     """
 
     def __init__(
         self, read_memory: Callable[[], HostMemory] = read_host_memory, limit_bytes: int = 0
     ) -> None:
         self.limit_bytes = limit_bytes
+        self.buffers = BufferStore(self._room_for_buffers_bytes)
         self._check_interval_s = MAX_CHECK_INTERVAL_S
         self._read_memory = read_memory
         self._lock = threading.Lock()
@@ -248,7 +253,7 @@ class MirrorStore:
     @property
     def sweep_interval_s(self) -> float:
         """The time until the next `sweep` is due."""
-        return self._check_interval_s if self._mirrors else MAX_CHECK_INTERVAL_S
+        return self._check_interval_s if self._mirrors or self.buffers.held_bytes else MAX_CHECK_INTERVAL_S
 
     def sweep(self, assigned: Collection[int], published: int) -> list[str]:
         """Free the mirrors that are no longer needed, and one more if memory is short. May block.
@@ -269,27 +274,40 @@ class MirrorStore:
             for mirror in self._mirrors.values():
                 mirror.arena.reclaim()
         del garbage
+        reasons = [reason] if (reason := self.buffers.give_way()) else []
         memory = self._read_memory()
         self._check_interval_s = memory.check_interval_s
         with self._lock:
             victim = self._victim(memory)
             if victim is None:
-                return []
+                return reasons
             reason = (
                 f"only {size(memory.available_bytes)} of host memory was left, "
                 f"so the mirror of rank {victim.rank} ({size(victim.held_bytes)}) was deleted"
             )
             garbage = [self._delete(victim, reason, evicted=True)]
         del garbage
-        return [reason]
+        return [*reasons, reason]
 
     def clear(self) -> None:
         """Free all mirrors. May block."""
         with self._lock:
             garbage = [self._delete(mirror, "the agent stopped") for mirror in list(self._mirrors.values())]
         del garbage
+        self.buffers.clear()
 
     # ---- internals ----
+
+    def _room_for_buffers_bytes(self, held_bytes: int) -> int:
+        memory = self._read_memory()
+        with self._lock:
+            mirrors = list(self._mirrors.values())
+        promised_bytes = sum(max(mirror.reserved_bytes - mirror.held_bytes, 0) for mirror in mirrors)
+        room_bytes = memory.available_bytes - memory.headroom_bytes - promised_bytes
+        if not self.limit_bytes:
+            return room_bytes
+        reserved_bytes = sum(mirror.reserved_bytes for mirror in mirrors)
+        return min(room_bytes, self.limit_bytes - reserved_bytes - held_bytes)
 
     def _admit(self, mirror: StoredMirror, held_bytes: int, growth_bytes: int) -> None:
         """Check that the mirror may hold `held_bytes`, of which `growth_bytes` are new pages."""
@@ -297,7 +315,8 @@ class MirrorStore:
             self._reserve(mirror, held_bytes, self._read_memory())
         elif growth_bytes:
             memory = self._read_memory()
-            if memory.available_bytes - growth_bytes < memory.headroom_bytes * EVICT_SHARE:
+            left_bytes = memory.available_bytes + self.buffers.held_bytes - growth_bytes
+            if left_bytes < memory.headroom_bytes * EVICT_SHARE:
                 raise RejectedError(
                     f"only {size(memory.available_bytes)} of host memory is left", refused=True
                 )
@@ -307,6 +326,7 @@ class MirrorStore:
             others = [other for other in self._mirrors.values() if other is not mirror]
             promised_bytes = sum(other.reserved_bytes - other.held_bytes for other in others)
             room_bytes = memory.available_bytes - memory.headroom_bytes - promised_bytes + mirror.held_bytes
+            room_bytes += self.buffers.held_bytes  # the next sweep deletes them
             source = "of host memory can be spared"
             if self.limit_bytes:
                 allowed_bytes = self.limit_bytes - sum(other.reserved_bytes for other in others)

@@ -78,7 +78,8 @@ class MirrorService:
         await self._listening.wait()
         while True:
             await asyncio.sleep(self.store.sweep_interval_s)
-            if (newest := self._announcements.newest) is None or not (held := self.store.usage()):
+            held = self.store.usage()
+            if (newest := self._announcements.newest) is None or not (held or self.store.buffers.held_bytes):
                 continue
             assigned = {rank for rank in held if newest.mirrors.get(rank) == self._config.node}
             published = self._published()

@@ -37,6 +37,7 @@ from keepstep.wire import codec
 from keepstep.wire.messages import Fetch, Fetched
 from keepstep.wire.transport import framing
 from keepstep.wire.transport.tls import TlsFiles
+from keepstep.worker.backup.buffers import BufferClient
 from keepstep.worker.mirror.transport.client import MirrorClient, MirrorReader
 from keepstep.worker.process.connections.agent_client import Identity
 from keepstep.worker.process.connections.peer_client import PeerDirectory
@@ -123,6 +124,7 @@ class AgentMemory:
             values=b"",
             contents={MIRROR: described},
             identity=decode_identity(copy.record.identity, copy.record.route.inputs),
+            buffers=BufferClient(self._peers),
             notes=ExportNotes(problem=ONLY_FOR_RESUME),
         )
         return write_part(directory / self._request.name, staged.part(directory))

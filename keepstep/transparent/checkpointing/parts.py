@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from keepstep.checkpoint import layout
 from keepstep.checkpoint.export import NOTES, ExportNotes
 from keepstep.checkpoint.manifest import TRANSPARENT, CheckpointError
 from keepstep.checkpoint.pieces import Piece
@@ -20,6 +21,7 @@ from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.tensors.serving.served_state import HELD, ServedTensors
 from keepstep.transparent.tensors.storages import pages
 from keepstep.transparent.tensors.storages.slots import StorageFlag
+from keepstep.worker.backup.buffers import BufferClient
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,6 +35,7 @@ class StagedRank:
     values: bytes
     contents: Mapping[str, Any]
     identity: ScriptIdentity
+    buffers: BufferClient
     doubts: Sequence[str] = ()
     notes: ExportNotes = field(default_factory=ExportNotes)
     staged_ns: int = field(default_factory=time.time_ns)
@@ -67,8 +70,23 @@ class StagedRank:
             NOTES: vars(self.notes),
         }
         return CheckpointPart(
-            self.rank, script.world_size, header.step, self.lineage, TRANSPARENT, self.pieces, blobs, info
+            self.rank,
+            script.world_size,
+            header.step,
+            self.lineage,
+            TRANSPARENT,
+            self.pieces,
+            blobs,
+            info,
+            files=self._buffer_files(),
         )
+
+    def _buffer_files(self) -> Iterator[tuple[str, memoryview]]:
+        """Yield the saved buffers of the rank's loaders. Without one, a resume only reads more data again."""
+        for copy in self.record.buffers:
+            if (data := self.buffers.fetch(self.rank, copy)) is not None:
+                yield layout.buffer_file(self.rank, copy.name), data
+            del data
 
 
 def record_codec(key: bytes, rank: int) -> RecordCodec:

@@ -9,6 +9,7 @@ from typing import NoReturn
 
 from torch.optim import Optimizer
 
+from keepstep.checkpoint import layout
 from keepstep.checkpoint.manifest import TRANSPARENT, CheckpointError, DamagedError
 from keepstep.checkpoint.reader import PartReader
 from keepstep.core.checkpoints.types import CHANGES_FLAG
@@ -29,6 +30,7 @@ from keepstep.transparent.checkpointing.script_files import ScriptFiles
 from keepstep.transparent.checkpointing.start import StoredRank, with_advice
 from keepstep.transparent.collectives.store import default_store
 from keepstep.transparent.journal.lost_output import why_saved_output_is_lost
+from keepstep.transparent.loaders.copies import keeper
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import list_reasons
 from keepstep.transparent.process import clocks
@@ -94,6 +96,13 @@ class Resumption(StateSource):
         self._on_restored = on_restored
         self._inexact_reasons = list(stored.header.doubts)
         record = record_codec(stored.key, stored.header.rank).decode(stored.record)
+        folder = stored.reader.path.absolute()
+        keeper.learn(
+            dataclasses.replace(
+                copy, holders=(), file=str(folder / layout.buffer_file(stored.header.rank, copy.name))
+            )
+            for copy in record.buffers
+        )
         if lost_output := why_saved_output_is_lost(record.outputs):
             self.mark_inexact(lost_output)
         self._files = ScriptFiles(session, stored, record.undo)

@@ -6,7 +6,7 @@ import dataclasses
 import functools
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -15,7 +15,7 @@ from keepstep import clock, gpu_waits
 from keepstep.checkpoint.export import ExportNotes
 from keepstep.checkpoint.manifest import CheckpointError
 from keepstep.checkpoint.pieces import Piece, stage
-from keepstep.checkpoint.writer import CheckpointPart, write_part
+from keepstep.checkpoint.writer import Buffer, CheckpointPart, write_part
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census.service import Census
@@ -27,6 +27,7 @@ from keepstep.transparent.checkpointing.own_checkpoints import UPDATES, count_up
 from keepstep.transparent.checkpointing.parts import StagedRank
 from keepstep.transparent.checkpointing.secondary import secondary_weights
 from keepstep.transparent.checkpointing.storage_history import StorageHistory
+from keepstep.transparent.loaders.copies import keeper
 from keepstep.transparent.process import launch
 from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.session import TransparentSession
@@ -36,6 +37,7 @@ from keepstep.transparent.takeover.early_abort import EarlyAbort
 from keepstep.transparent.tensors.restoring.rebuild import is_mirrored, left_to_peers
 from keepstep.transparent.tensors.serving.served_state import ServedTensors
 from keepstep.wire.memory.shared_memory import Phase
+from keepstep.worker.backup.buffers import BufferClient
 from keepstep.worker.process import stop_signal
 from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.session.part_writer import PartWriter
@@ -128,7 +130,19 @@ class SnapshotCheckpointer:
                 sum(piece.nbytes for piece in served_tensors.pieces.values()) if served_tensors else 0
             )
             staged = self._stage(self._rank, self._record, served_tensors, copy=copy)
-        return functools.partial(staged.part, self._control.directory)
+        keeper.pin(staged.record.buffers)
+        return functools.partial(self._part_with_pins, staged)
+
+    def _part_with_pins(self, staged: StagedRank) -> CheckpointPart:
+        part = staged.part(self._control.directory)
+
+        def files() -> Iterator[tuple[str, Buffer]]:
+            try:
+                yield from part.files
+            finally:
+                keeper.pin(())
+
+        return dataclasses.replace(part, files=files())
 
     def _stage(
         self,
@@ -200,6 +214,7 @@ class SnapshotCheckpointer:
             values=values,
             contents=described,
             identity=self.observer.identity(record.route.inputs),
+            buffers=BufferClient(self._session.directory),
             doubts=self._inexact_reasons,
             notes=notes,
         )

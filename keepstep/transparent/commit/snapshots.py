@@ -18,6 +18,7 @@ from keepstep.transparent.device_wait import DeviceWait
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.journal.service import FileJournal
 from keepstep.transparent.loaders import rereading
+from keepstep.transparent.loaders.copies import keeper
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.problems import Problem, end_protection_after
 from keepstep.transparent.process.collector import collector_paused
@@ -141,6 +142,7 @@ class RankSnapshots:
         self._census.at_commit_point(step)
         self._mirror.before_capture()
         self._files.before_capture()
+        keeper.begin_capture(step)
         captured = script.capture(point, step, device_wait)
         unverified_reason = (
             script.heap.why_unverified()
@@ -153,8 +155,10 @@ class RankSnapshots:
         if captured.state.heap and (history := script.heap.growing_history()):
             self._session.log(HISTORY.format(*history))
         self._follow_setup(point, step)
+        waypoints = self._routes.waypoint_count
         record, problems = self._routes.record(captured)
-        record = dataclasses.replace(record, rereading_s=rereading.take_estimate_s())
+        buffers = keeper.end_capture(keeps_previous=self._routes.waypoint_count > waypoints)
+        record = dataclasses.replace(record, rereading_s=rereading.take_estimate_s(), buffers=buffers)
         return self._files.with_outputs(record), problems + script.collectives.problems()
 
     def _follow_setup(self, point: CommitPoint, step: int) -> None:
@@ -196,7 +200,7 @@ class RankSnapshots:
         """Store the record that a takeover has restored, so that a second failure finds it. Returns it as stored."""
         lineage = self._session.machine.lineage
         route = dataclasses.replace(record.route, files=self._inputs.completed(record.route.files))
-        record = dataclasses.replace(record, route=route)
+        record = dataclasses.replace(record, route=route, buffers=keeper.resume())
         self._routes.resume(record)
         self._drills.resume(record)
         self._census.restored(record.state.step)
@@ -211,4 +215,10 @@ class RankSnapshots:
     def release(self) -> None:
         """Free the memory of all snapshots. No capture may follow."""
         rereading.withdraw_estimate()
-        release_all(self._script.heap.release, self._census.close, self._routes.release, self._store.release)
+        release_all(
+            self._script.heap.release,
+            self._census.close,
+            self._routes.release,
+            self._store.release,
+            keeper.release,
+        )

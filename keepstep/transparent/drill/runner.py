@@ -29,6 +29,7 @@ from keepstep.transparent.drill.observable import VALUES, observable_differences
 from keepstep.transparent.drill.outcome import DrillReport, Reporter, causes, lacks_resources, log, of_error
 from keepstep.transparent.drill.prediction import SEGMENT_COUNT
 from keepstep.transparent.drill.recording import Player
+from keepstep.transparent.loaders.copies import keeper
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.process import compiler_loading
@@ -43,8 +44,10 @@ from keepstep.wire.memory import background
 from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.wire.messages import Welcome
 from keepstep.wire.transport.tls import TlsFiles
+from keepstep.worker.backup.buffers import BufferClient
 from keepstep.worker.mirror.rebuild import RebuildError
 from keepstep.worker.process.connections.agent_client import AgentClient, Identity
+from keepstep.worker.process.connections.peer_client import PeerDirectory
 from keepstep.worker.process.errors.storage_errors import storage_error
 from keepstep.worker.session.startup.joining import configure_nccl
 from keepstep.worker.transfer import StateServer, TransferError
@@ -103,6 +106,10 @@ class DrillRunner(StateSource):
         self._other_inputs: list[str] = []
         self._step = self.record.state.step
         log(f"rank {rank} has served commit point {self._step}")
+        directory = PeerDirectory(identity, None if self._tls is None else self._tls.client())
+        keeper.open(BufferClient(directory), rank, log)
+        if self.has_tensors and self._case.plan.scope is not DrillScope.WARM_UP:
+            keeper.preload(self.record.buffers)
         with self.handling_errors():
             session = DrillSession(identity, self._case.welcome)
             if "nccl" in backend.lower() if backend else torch.cuda.is_available():

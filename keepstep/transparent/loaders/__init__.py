@@ -1,6 +1,6 @@
 """Makes DataLoader iterators with worker processes, and loaders that prefetch in threads, restorable. See README.md.
 
-Tests: `tests/unit/transparent/loaders/` and `tests/transparent/test_data.py`.
+Tests: `tests/unit/transparent/loaders/` and `tests/transparent/test_data.py` and `test_buffers.py`.
 """
 
 from keepstep.transparent.loaders.patches import install

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import operator
 import random
 import sys
 from collections import OrderedDict, deque
+from collections.abc import Iterator
 from itertools import chain, compress, islice
 from types import ModuleType
 from typing import Any
@@ -87,6 +89,17 @@ def global_generators() -> dict[str, Any]:
     numpy = sys.modules.get("numpy.random")
     generators = {"random": random._inst, "torch": torch.default_generator}
     return generators if numpy is None else generators | {"numpy": numpy.mtrand._rand}
+
+
+@contextlib.contextmanager
+def preserving_global_generators() -> Iterator[None]:
+    """Undo the block's draws from the global generators."""
+    states = [(generator, read(generator, "")) for generator in global_generators().values()]
+    try:
+        yield
+    finally:
+        for generator, state in states:
+            write(generator, "", state)
 
 
 def read(target: Any, name: str) -> Contents:

@@ -1,4 +1,4 @@
-"""Saves and loads the state of a loader worker, inside that worker.
+"""Saves and loads the state of a loader worker, inside that worker, or that of a stream which the rank reads itself.
 
 A checkpoint holds what has changed since the worker's first batch. So it is loaded into a worker that has just
 repeated that batch, and with it has opened the same files and handles.
@@ -7,31 +7,56 @@ repeated that batch, and with it has opened the same files and handles.
 from __future__ import annotations
 
 import contextlib
-import ctypes
+import struct
 import sys
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import accumulate, pairwise
 from types import FunctionType
-from typing import Any
+from typing import Any, NamedTuple
 
-import torch
+from torch.utils.data import get_worker_info
 
-from keepstep.errors import KeepstepError
+from keepstep.inputs.host_memory import room_for_copies_bytes
 from keepstep.transparent.loaders import cells
+from keepstep.transparent.loaders.detaching import (
+    AttachingStorages,
+    Buffer,
+    DetachingStorages,
+    StageExecutors,
+    WorkerStateError,
+)
 from keepstep.transparent.loaders.inventory import Inventory
 from keepstep.transparent.loaders.packing import pack, unpack
-from keepstep.transparent.snapshot import Heap, decode
-from keepstep.transparent.snapshot.storages import StorageStore
+from keepstep.transparent.loaders.restartable import RestartableIterator
+from keepstep.transparent.snapshot import Heap, Snapshot, decode
 
-MAX_BYTES = 32 << 20
+MAX_BYTES = 32 << 20  # of a checkpoint within the rank's snapshot
+MAX_ATTEMPTS = 5  # each may find the thread pools of one more level of stages
 COPY_ITEMS = 100_000  # copying a container touches its items, whose pages the worker shares with its parent
 LONG_REPETITION_S = 5.0  # above this, a checkpoint without the dataset's caches is better than none
 _SPAWNED_MAIN = "__mp_main__"
 _FETCHER_FIELDS = ("dataset_iter", "ended")
 _DELTA_BASE = "incremental_worker_state"  # torchdata's record of the state that it has already reported
+_MAGIC = b"KSL1"
+_PREFIX = struct.Struct("<4sQ")  # the magic, and the length of the pickle that lists the parts after it
 
 
-class WorkerStateError(KeepstepError):
-    """The worker's state cannot be saved. The message says why."""
+class _TryAgainError(WorkerStateError):
+    """A capture has learnt something that the next one needs."""
+
+
+class LoaderCheckpoint(NamedTuple):
+    """A saved state, which is the concatenation of `buffers`.
+
+    Attributes:
+        is_optional: A restore must be able to do without it. Either it is too large for a snapshot, or loading it
+            starts readers again, which may fail.
+        restart_s: How long those readers take to get to their positions.
+    """
+
+    buffers: list[Buffer]
+    is_optional: bool
+    restart_s: float = 0.0
 
 
 class Checkpoints:
@@ -40,13 +65,24 @@ class Checkpoints:
     Args:
         roots: The dataset and the other arguments of the worker, by name.
         loop: The local variables of PyTorch's worker loop.
+        is_scripts: Within a rank, selects the cells that belong to the script. Its global generators are not saved,
+            and all checkpoints are optional.
     """
 
-    def __init__(self, roots: Mapping[str, object], loop: Mapping[str, Any]) -> None:
+    def __init__(
+        self,
+        roots: Mapping[str, object],
+        loop: Mapping[str, Any],
+        is_scripts: Callable[[cells.Cell], bool] | None = None,
+    ) -> None:
         generators = cells.global_generators() | {"shared": loop.get("shared_rng")}
         inventory = Inventory({**generators, **roots}, copy_items=COPY_ITEMS)
         self._objects = inventory.objects
         self._cells = {cell.path: cell for cell in inventory.cells}
+        if is_scripts is not None:
+            self._cells = {path: cell for path, cell in self._cells.items() if path not in generators}
+        self._is_scripts = is_scripts
+        self._executors = StageExecutors()
         self._omitted = ""  # the first cache that checkpoints leave out
         self._untracked = inventory.omission
         self._incomplete = ""  # what the snapshot in the last checkpoint has left out
@@ -58,13 +94,20 @@ class Checkpoints:
             return f"what it adds to {self._omitted} is taken for a cache and not restored"
         return self._untracked or self._incomplete or None
 
-    def save(self, loop: Mapping[str, Any], *, epoch_ends: bool, repetition_s: float) -> bytes:
-        """Return a checkpoint. Raises CheckpointError.
+    def save(self, loop: Mapping[str, Any], *, epoch_ends: bool, repetition_s: float) -> LoaderCheckpoint:
+        """Return a checkpoint. Raises WorkerStateError.
 
         Args:
             epoch_ends: The next message starts a new epoch, so the dataset's iterator is not needed.
             repetition_s: How long it would take to repeat the batches since the previous checkpoint.
         """
+        for _ in range(MAX_ATTEMPTS - 1):
+            with contextlib.suppress(_TryAgainError), self._executors.held():
+                return self._save(loop, epoch_ends, repetition_s)
+        with self._executors.held():
+            return self._save(loop, epoch_ends, repetition_s)
+
+    def _save(self, loop: Mapping[str, Any], epoch_ends: bool, repetition_s: float) -> LoaderCheckpoint:
         generators, changed = {}, []
         for cell in self._cells.values():
             is_generator = not cell.name and cells.is_generator(cell.target)
@@ -79,24 +122,57 @@ class Checkpoints:
         fetcher = vars(loop["fetcher"])
         is_stream = "dataset_iter" in fetcher
         position = {name: fetcher[name] for name in _FETCHER_FIELDS} if is_stream and not epoch_ends else {}
-        pages: tuple[bytes, ...] = ()
         if changed or position:
             try:
-                pages = self._capture(changed, position, loop)
+                return self._assemble(generators, *self._capture(changed, position, loop), changed, is_stream)
+            except _TryAgainError:
+                raise
             except WorkerStateError:
                 affordable = repetition_s < LONG_REPETITION_S and not self._omitted
                 if is_stream or affordable or not all(cell.has_only_grown() for cell in changed):
                     raise
                 self._omitted = self._omitted or changed[0].path
-        return pack((generators, pages, self._omitted))
+        return LoaderCheckpoint(_encode((generators, self._omitted), (), ()), is_optional=False)
 
-    def load(self, checkpoint: bytes, loop: Mapping[str, Any]) -> str | None:
-        """Take on a checkpoint, and return why the result may differ from the saved worker, or None."""
-        generators, pages, self._omitted = unpack(checkpoint)
+    def _assemble(
+        self,
+        generators: dict[str, cells.Contents],
+        snapshot: Snapshot,
+        storages: DetachingStorages,
+        changed: list[cells.Cell],
+        is_stream: bool,
+    ) -> LoaderCheckpoint:
+        buffers = _encode((generators, self._omitted), snapshot.pages, storages.buffers)
+        is_large = sum(map(len, buffers)) > MAX_BYTES
+        # A cache may grow to the size of the whole dataset, and refills itself.
+        if is_large and not is_stream and all(cell.has_only_grown() for cell in changed):
+            raise WorkerStateError(f"its state is larger than {MAX_BYTES >> 20} MiB")
+        restarts_s = [reader.spent_s for reader in storages.restartables if not reader.is_copied]
+        is_optional = is_large or bool(restarts_s) or self._is_scripts is not None
+        omission = next(iter(snapshot.omissions), "")
+        if is_optional and omission:  # reading again is exact
+            raise WorkerStateError(omission)
+        self._incomplete = omission
+        return LoaderCheckpoint(buffers, is_optional, sum(restarts_s))
+
+    def load(
+        self,
+        checkpoint: bytes | memoryview,
+        loop: Mapping[str, Any],
+        undo: contextlib.ExitStack | None = None,
+    ) -> str | None:
+        """Take on a checkpoint, and return why the result may differ from the saved loader, or None.
+
+        Args:
+            undo: Gets callbacks that put back the contents of the cells which `is_scripts` selects.
+        """
+        (generators, pages, omitted), buffers = _decode(checkpoint)
         if pages:
-            heap = Heap(InlineStorages(self._objects), isolated=True)
+            storages = AttachingStorages(self._objects, buffers or ())
+            heap = Heap(storages, isolated=True, detach=None if buffers is None else storages.detach)
             heap.capture((), None)
-            with _spawned_main_module():
+            # Readers that start again may draw, and a caller may go on without this checkpoint.
+            with _spawned_main_module(), cells.preserving_global_generators():
                 state: Any = heap.restore(decode(pages), ())
             self._incomplete = heap.assumptions.unverified
             changes, position, delta_base = state
@@ -104,30 +180,61 @@ class Checkpoints:
             if delta_base is not None:
                 vars(loop[_DELTA_BASE]).update(vars(delta_base))
             for path, contents in changes:
-                cells.write(self._cells[path].target, self._cells[path].name, contents)
+                self._write(self._cells[path], contents, undo)
         for path, contents in generators.items():
-            cells.write(self._cells[path].target, "", contents)
+            self._write(self._cells[path], contents, undo)
+        self._omitted = omitted
         return self.omission_reason
+
+    def _write(self, cell: cells.Cell, contents: cells.Contents, undo: contextlib.ExitStack | None) -> None:
+        if undo is not None and self._is_scripts is not None and self._is_scripts(cell):
+            undo.callback(cells.write, cell.target, cell.name, cells.read(cell.target, cell.name))
+        cells.write(cell.target, cell.name, contents)
 
     def _capture(
         self, changed: list[cells.Cell], position: dict[str, Any], loop: Mapping[str, Any]
-    ) -> tuple[bytes, ...]:
+    ) -> tuple[Snapshot, DetachingStorages]:
         if self._omitted:
             raise WorkerStateError(f"{self._omitted} cannot be saved")
         if large := next((cell for cell in changed if cell.contents is None), None):
             raise WorkerStateError(f"it changes {large.path}, which is too large to save")
         changes = [(cell.path, cells.read(cell.target, cell.name)) for cell in changed]
-        storages = InlineStorages(self._objects)
+        storages = DetachingStorages(self._objects, _room_bytes)
         with _spawned_main_module():
-            snapshot = Heap(storages, isolated=True).capture((), (changes, position, loop.get(_DELTA_BASE)))
-        if storages.copied_bytes + sum(map(len, snapshot.pages)) > MAX_BYTES:
-            raise WorkerStateError(f"its state is larger than {MAX_BYTES >> 20} MiB")
+            heap = Heap(storages, isolated=True, detach=storages.detach)
+            snapshot = heap.capture((), (changes, position, loop.get(_DELTA_BASE)))
+        if self._executors.learn(storages.executors):
+            raise _TryAgainError("its stages keep starting thread pools")
+        reason = "it holds a native object that cannot be copied" if snapshot.native else ""
         if snapshot.problems:
-            raise WorkerStateError(f"{snapshot.problems[0].path}: {snapshot.problems[0].reason}")
-        if snapshot.native:
-            raise WorkerStateError("it holds a native object that cannot be copied")
-        self._incomplete = next(iter(snapshot.omissions), "")
-        return snapshot.pages
+            reason = f"{snapshot.problems[0].path}: {snapshot.problems[0].reason}"
+        if (reason or snapshot.omissions) and any(reader.is_copied for reader in storages.restartables):
+            RestartableIterator.tries_copies = False
+            raise _TryAgainError(reason)
+        if reason:
+            raise WorkerStateError(reason)
+        return snapshot, storages
+
+
+def _room_bytes() -> int:
+    """Return how much this process may copy, if all loader workers of the node do so at once."""
+    return max(MAX_BYTES, room_for_copies_bytes() // getattr(get_worker_info(), "num_workers", 1))
+
+
+def _encode(head: tuple[Any, ...], pages: Sequence[bytes], buffers: Sequence[Buffer]) -> list[Buffer]:
+    packed = pack((*head, len(pages), [len(buffer) for buffer in (*pages, *buffers)]))
+    return [_PREFIX.pack(_MAGIC, len(packed)), packed, *pages, *buffers]
+
+
+def _decode(checkpoint: bytes | memoryview) -> tuple[tuple[Any, ...], list[memoryview] | None]:
+    """Return the generators, the pages and the omitted cache, and then the buffers."""
+    view = memoryview(checkpoint)
+    if view[: len(_MAGIC)] != _MAGIC:  # releases up to 0.6.0 have stored one pickle
+        return unpack(checkpoint), None
+    start = _PREFIX.size + _PREFIX.unpack_from(view)[1]
+    generators, omitted, page_count, sizes = unpack(view[_PREFIX.size : start])
+    parts = [view[begin:end] for begin, end in pairwise(accumulate(sizes, initial=start))]
+    return (generators, [bytes(page) for page in parts[:page_count]], omitted), parts[page_count:]
 
 
 class _Namespace:
@@ -155,50 +262,3 @@ def _spawned_main_module() -> Iterator[None]:
         yield
     finally:
         sys.modules[_SPAWNED_MAIN] = module
-
-
-class InlineStorages(StorageStore):
-    """A `StorageStore` that names the inventory's objects, and puts the bytes of other tensors in the snapshot."""
-
-    def __init__(self, objects: Mapping[str, Any]) -> None:
-        self._objects = objects
-        self._tensors = {
-            value.untyped_storage()._cdata: path
-            for path, value in objects.items()
-            if type(value) is torch.Tensor and value.layout == torch.strided
-        }
-        self.copied_bytes = 0
-
-    def named(self) -> Mapping[int, Hashable]:
-        return {id(value): path for path, value in self._objects.items()}
-
-    def resolve(self, name: Any) -> object:
-        return self._objects[name]
-
-    def assumed_arrays(self) -> tuple[Hashable, ...]:
-        return ()
-
-    def is_assumed_constant(self, description: Any) -> bool:
-        return False
-
-    def owns_gradient(self, tensor: torch.Tensor) -> bool:
-        return False
-
-    def describe(
-        self, storage: torch.UntypedStorage, tensor: torch.Tensor, *aliases: torch.Tensor
-    ) -> Hashable:
-        if (path := self._tensors.get(storage._cdata)) is not None:
-            return path
-        if storage.device.type != "cpu":
-            raise WorkerStateError(f"it holds a tensor on {storage.device}")
-        self.copied_bytes += storage.nbytes()
-        wanted = storage.nbytes() and self.copied_bytes <= MAX_BYTES
-        return ctypes.string_at(storage.data_ptr(), storage.nbytes()) if wanted else b""
-
-    def materialize(self, description: Any, existing: torch.UntypedStorage | None) -> torch.UntypedStorage:
-        if isinstance(description, str):
-            storage: torch.UntypedStorage = self._objects[description].untyped_storage()
-            return storage
-        storage = torch.UntypedStorage(len(description)) if existing is None else existing
-        ctypes.memmove(storage.data_ptr(), description, len(description))
-        return storage

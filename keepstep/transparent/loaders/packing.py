@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 import pickle
+from collections.abc import Iterable
 from typing import Any
 
 from torch import Tensor
@@ -28,5 +29,11 @@ def pack(value: object) -> bytes:
     return buffer.getvalue()
 
 
-def unpack(data: bytes) -> Any:
-    return unpickle(data)
+def pack_apart(value: object) -> tuple[bytes, list[memoryview]]:
+    """Pack a value without the memory that it can lend, and return views of that too."""
+    lent: list[pickle.PickleBuffer] = []
+    return pickle.dumps(value, 5, buffer_callback=lent.append), [buffer.raw() for buffer in lent]
+
+
+def unpack(data: bytes | memoryview, buffers: Iterable[bytes] = ()) -> Any:
+    return unpickle(data, buffers)

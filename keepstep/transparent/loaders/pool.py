@@ -195,10 +195,11 @@ class WorkerPool:
 
     def rereading(self) -> Rereading | None:
         """Return how long the slowest of the restarted workers would repeat batches."""
-        times_s = [worker.progress.work_s if worker.progress else 0.0 for worker in self._workers]
+        times_s = [worker.progress.rereading_s if worker.progress else 0.0 for worker in self._workers]
         if not times_s:
             return None
-        obstacle = self._workers[times_s.index(max(times_s))].obstacle
+        slowest = self._workers[times_s.index(max(times_s))]
+        obstacle = slowest.obstacle or (slowest.progress.copy.failure if slowest.progress else "")
         reason = obstacle and f"a loader worker cannot be saved: {obstacle}"
         return Rereading(max(times_s), self._name(), reason, is_parallel=True)
 
@@ -266,7 +267,7 @@ class WorkerPool:
             self._shared_checksums = self._origin.shared_checksums()
             for number, worker in enumerate(self._workers):
                 if worker.progress is not None:
-                    processes.start(number, self._loop, worker.arguments, worker.progress.state())
+                    processes.start(number, self._loop, worker.arguments, worker.progress)
         processes.watch()
         self._catching_up = set(processes.workers)
         self._repeated = {}

@@ -13,7 +13,10 @@ from typing import Any
 import torch
 from torch.utils.data import _utils
 
-from keepstep.transparent.loaders.worker import run_worker
+from keepstep.transparent.loaders.copies import keeper
+from keepstep.transparent.loaders.detaching import Buffer
+from keepstep.transparent.loaders.progress import Progress
+from keepstep.transparent.loaders.worker import WorkerStart, run_worker
 from keepstep.transparent.process import clocks
 from keepstep.transparent.snapshot.rules import declaring_functions
 from keepstep.worker.process.loader_processes import stop_workers
@@ -36,14 +39,21 @@ class Processes:
         self._is_watched = False
 
     def start(
-        self, number: int, loop: Callable[..., None], arguments: tuple[Any, ...], progress: Any
+        self, number: int, loop: Callable[..., None], arguments: tuple[Any, ...], progress: Progress | None
     ) -> None:
+        """Start a worker. With `progress`, it first gets to where its predecessor was."""
+        point = None if progress is None else progress.copy.point
+        # The worker empties the list, so that it does not hold a second buffer for the rest of its life.
+        copy: list[Buffer] = [] if point is None else list(filter(None, [keeper.fetch(point.name)]))
+        if self._context.get_start_method() != "fork":
+            copy = list(map(bytes, copy))
+        start = None if progress is None else WorkerStart(progress.state(), copy)
         requests = self._context.Queue()
         requests.cancel_join_thread()
         queues = (requests, self._results, self._done)
         worker = self._context.Process(
             target=run_worker,
-            args=(loop, arguments, number, queues, progress, declaring_functions, clocks.offsets()),
+            args=(loop, arguments, number, queues, start, declaring_functions, clocks.offsets()),
         )
         worker.daemon = True
         worker.start()

@@ -6,17 +6,20 @@ import inspect
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch._utils import ExceptionWrapper
-from torch.utils.data import IterableDataset
+from torch.utils.data import IterableDataset, get_worker_info
 from torch.utils.data._utils.worker import _IterableDatasetStopIteration, _ResumeIteration
 
 from keepstep.transparent.loaders import scope, shared_values
-from keepstep.transparent.loaders.checkpoints import Checkpoints, WorkerStateError
+from keepstep.transparent.loaders.checkpoints import Checkpoints, LoaderCheckpoint
 from keepstep.transparent.loaders.checksums import batch_checksum
+from keepstep.transparent.loaders.copies import LOAD_FAILED, MIN_WORK_S, CopyOffer, CopyPoint, CopySchedule
+from keepstep.transparent.loaders.detaching import Buffer, WorkerStateError
 from keepstep.transparent.loaders.packing import unpack
 from keepstep.transparent.loaders.progress import (
+    UNCHECKED,
     CaughtUp,
     Progress,
     Receipt,
@@ -36,6 +39,13 @@ QUEUES = slice(2, 5)  # the index queue, the result queue and the done event amo
 _QUEUE_PARAMETERS = ["index_queue", "data_queue", "done_event"]
 _HOLDER_PARAMETER = "dataset_holder"
 _ROOT_NAMES = {1: "dataset", 3: "collate_fn", 6: "worker_init_fn"}
+
+
+class WorkerStart(NamedTuple):
+    """What a restarted worker gets: the state of its `Progress`, and the bytes of that one's copy if they exist."""
+
+    progress: tuple[Any, ...]
+    copy: list[Buffer]
 
 
 def is_known_loop(loop: Callable[..., None]) -> bool:
@@ -65,19 +75,17 @@ def run_worker(
     arguments: tuple[Any, ...],
     number: int,
     queues: Any,
-    progress: Any,
+    start: WorkerStart | None,
     declaring_functions: Sequence[Callable[[], None]],
     clock_offsets_ns: Mapping[int, int],
 ) -> None:
-    """Run `loop`. With `progress`, first repeat what an earlier worker had done."""
+    """Run `loop`. With `start`, first repeat what an earlier worker had done."""
     scope.in_worker = True
     clocks.set_offsets(clock_offsets_ns)
     for declare in declaring_functions:
         declare()
     requests, results, done = queues
-    channel = _Channel(
-        number, requests, results, roots_of(arguments), progress and Progress.from_state(progress)
-    )
+    channel = _Channel(number, requests, results, roots_of(arguments), start)
     kind, dataset, *others = arguments
     loop(kind, [dataset] if _takes_holder(loop) else dataset, channel, channel, done, *others)
 
@@ -86,13 +94,15 @@ class _Channel:
     """Stands in for both queues of the worker loop."""
 
     def __init__(
-        self, number: int, requests: Any, results: Any, roots: Mapping[str, object], progress: Progress | None
+        self, number: int, requests: Any, results: Any, roots: Mapping[str, object], start: WorkerStart | None
     ) -> None:
         self._number, self._requests, self._results, self._roots = number, requests, results, roots
-        self._repeated = self._counted(self._repeat(progress)) if progress else None
+        self._repeated = self._counted(self._repeat(start)) if start else None
         self._loop: Mapping[str, Any] = {}
         self._checkpoints: Checkpoints | None = None
         self._checkpoint: bytes | None = None
+        self._offer: CopyOffer | None = None
+        self._schedule: CopySchedule | None = None  # while its checkpoints are optional
         self._obstacle = self._doubt = ""
         self._has_request = self._is_open = self._ended = self._opening_ended = False
         self._is_recording = True
@@ -147,6 +157,7 @@ class _Channel:
         self._epoch_batches = self._epoch_batches + 1 if isinstance(key, int) else 0
         if self._repeated is None:
             checkpoint, self._checkpoint = self._checkpoint, None
+            offer, self._offer = self._offer, None
             omission = None if self._checkpoints is None else self._checkpoints.omission_reason
             receipt = Receipt(
                 self._number,
@@ -159,6 +170,7 @@ class _Channel:
                 omission or "",
                 shared_values.export(),
                 seeds,
+                offer,
             )
             self._results.put((receipt, data))
 
@@ -186,20 +198,23 @@ class _Channel:
         except Exception as error:  # an unusual object must not stop the training
             self._obstacle = f"its dataset could not be inspected ({error!r})"
 
-    def _repeat(self, progress: Progress) -> Iterator[Any]:
+    def _repeat(self, start: WorkerStart) -> Iterator[Any]:
         """Yield the earlier messages. Each is handled, and its reply dropped, before this continues."""
+        progress = Progress.from_state(start.progress)
+        is_loaded_later = progress.checkpoint is not None or bool(start.copy)
         for message, checksum in progress.opening:
             yield unpack(message)
-            if progress.checkpoint is None:
+            if not is_loaded_later:
                 self._compare(checksum)
-        if progress.checkpoint is not None:
+        skipped = self._load_copy(progress, start.copy)
+        if skipped is None and progress.checkpoint is not None:
             try:
                 if self._checkpoints is None:
                     raise WorkerStateError(self._obstacle)
                 self._doubt = self._checkpoints.load(progress.checkpoint, self._loop) or ""
             except Exception as error:
                 self._doubt = f"its checkpoint could not be loaded ({error!r})"
-        for message, checksum in progress.entries():
+        for message, checksum in progress.entries(skipped or 0):
             yield unpack(message)
             self._compare(checksum)
 
@@ -212,8 +227,21 @@ class _Channel:
                 next_report_s = time.monotonic() + REPORT_PAUSE_S
                 self._results.put((Repeating(self._number, count), None))
 
+    def _load_copy(self, progress: Progress, copy: list[Buffer]) -> int | None:
+        """Return how many entries the copy has made unnecessary, or None if it was not loaded."""
+        if not copy or self._checkpoints is None or (state := progress.copy.state()) is None:
+            return None
+        try:
+            self._doubt = self._checkpoints.load(copy.pop(), self._loop) or ""
+        except Exception as error:
+            print(LOAD_FAILED.format(error), file=sys.stderr, flush=True)
+            return None
+        # A lost node has taken one holder with it, so a new copy is due.
+        self._unsaved_s = max(self._unsaved_s, MIN_WORK_S)
+        return CopyPoint(*state).position
+
     def _compare(self, checksum: int | None) -> None:
-        if self._doubt:
+        if self._doubt or checksum == UNCHECKED:
             return
         if checksum is None or self._checksum is None:
             self._doubt = "a batch that it repeated could not be compared"
@@ -232,6 +260,9 @@ class _Channel:
         # The loop ignores requests after the end of a stream, and only a new epoch can clear that state.
         if not isinstance(message, tuple) or self._ended or self._opening_ended:
             return False
+        if self._schedule is not None:
+            position = message[0] // getattr(get_worker_info(), "num_workers", 1)
+            return self._schedule.is_due(position, self._unsaved_s)
         # A stream's first batch often cannot be repeated, because it seeds a shuffle from the clock.
         if self._epoch_batches == 1 and self._is_stream:
             return True
@@ -243,13 +274,27 @@ class _Channel:
         assert self._checkpoints is not None
         start_s = time.monotonic()
         try:
-            self._checkpoint = self._checkpoints.save(
-                loop, epoch_ends=epoch_ends, repetition_s=self._unsaved_s
-            )
+            checkpoint = self._checkpoints.save(loop, epoch_ends=epoch_ends, repetition_s=self._unsaved_s)
         except Exception as error:
             self._obstacle = str(error) if isinstance(error, WorkerStateError) else repr(error)
             self._rationed_s = self._unsaved_s + WORK_PER_COST * (time.monotonic() - start_s)
+            if self._schedule is not None:
+                self._schedule.charge(start_s)
             return
+        if checkpoint.is_optional:
+            self._offer_copy(checkpoint, start_s)
+            return
+        self._checkpoint = b"".join(checkpoint.buffers)
+        self._schedule = None
         cost_s = time.monotonic() - start_s + len(self._checkpoint) / BYTES_PER_S
         self._rationed_s = WORK_PER_COST * cost_s if cost_s > FREE_COST_S else 0.0
         self._unsaved_s, self._unsaved_messages, self._obstacle = 0.0, 0, ""
+
+    def _offer_copy(self, checkpoint: LoaderCheckpoint, start_s: float) -> None:
+        self._schedule = self._schedule or CopySchedule()
+        self._schedule.charge(start_s)
+        self._obstacle = ""
+        # A restore repeats the first batch in any case.
+        if self._epoch_batches != 1 and self._unsaved_s >= MIN_WORK_S:
+            self._offer = self._schedule.offer(checkpoint.buffers, checkpoint.restart_s)
+            self._unsaved_s = self._rationed_s = 0.0

@@ -7,7 +7,7 @@ import functools
 import sys
 from array import array
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Sequence, Set
+from collections.abc import Callable, Hashable, Iterable, Sequence, Set
 from itertools import chain
 from types import FrameType
 from typing import Any
@@ -67,6 +67,9 @@ class Heap:
     Args:
         isolated: Capture only `extra`, and treat the user's modules as libraries. The heap then works like a
             `pickle` that can copy generators.
+        detach: For a heap that is captured once. It gets each object that the heap is about to enter, and may take
+            it over by returning a name for `storages.resolve`. Such a heap stores data of any size, and walks large
+            containers, because pools would only copy their items.
 
     Attributes:
         adopted: The library globals that are roots, as (module, name).
@@ -76,7 +79,13 @@ class Heap:
             it views. What it adopts is part of that capture.
     """
 
-    def __init__(self, storages: StorageStore, *, isolated: bool = False) -> None:
+    def __init__(
+        self,
+        storages: StorageStore,
+        *,
+        isolated: bool = False,
+        detach: Callable[[Any], Hashable | None] | None = None,
+    ) -> None:
         self.adopted: set[tuple[str, str]] = set()
         self.abandoned: dict[tuple[str, str], str] = {}
         self.assumptions = Assumptions()
@@ -89,6 +98,8 @@ class Heap:
         self._unchecked = UncheckedData()
         self._storages, self._isolated = storages, isolated
         self._walker = HeapWalker(storages, isolated=isolated)
+        self._walker.capture.detach = detach
+        self._walker.capture.bulk.stores_all = detach is not None
         self._stack, self._modules, self._process = Stack(), UserModules(), ProcessState()
         self._threads = HelperThreads(self._stack)
         self._root, self._site, self._established = 0, "", 1

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 import pickle
+from collections.abc import Iterable
 from typing import Any
 
 _PACKAGE = "keepstep.transparent."
@@ -91,6 +92,6 @@ class _Unpickler(pickle.Unpickler):
         return super().find_class(module, qualname or name)
 
 
-def unpickle(data: bytes | memoryview) -> Any:
+def unpickle(data: bytes | memoryview, buffers: Iterable[bytes] = ()) -> Any:
     """Load a pickle from an authenticated snapshot, which an earlier release may have written."""
-    return _Unpickler(io.BytesIO(data)).load()
+    return _Unpickler(io.BytesIO(data), buffers=buffers).load()

@@ -20,7 +20,7 @@ from itertools import chain, compress, repeat
 from typing import Any
 
 from keepstep.transparent.process import cpython
-from keepstep.transparent.snapshot.images.nodes import HeapNode, split_children
+from keepstep.transparent.snapshot.images.nodes import DETACHED, HeapNode, split_children
 from keepstep.transparent.snapshot.images.pages import NodePages, pack, pack_all, unpack
 from keepstep.transparent.snapshot.kinds.arrays import is_writeable_storage_view
 from keepstep.transparent.snapshot.kinds.base import (
@@ -301,6 +301,8 @@ class HeapWalker:
         try:
             if key in self.capture.named:
                 description = self._describe_stored(obj)
+            elif self.capture.detach is not None and (name := self.capture.detach(obj)) is not None:
+                description = Description("stored", DETACHED, (name, None))
             # A scope is made for one walk, often at the address of an earlier one.
             elif key in self.known and type(obj) is not Scope:
                 description = Description("local", "known")

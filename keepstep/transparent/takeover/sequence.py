@@ -33,6 +33,7 @@ from torch.optim import Optimizer
 from keepstep.transparent import loaders, sandbox
 from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
 from keepstep.transparent.journal import interception
+from keepstep.transparent.loaders.copies import keeper
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.process import launch
 from keepstep.transparent.records import CommitRecord
@@ -103,6 +104,7 @@ class Takeover:
         with source.handling_errors():
             captured = self.warm_up.arrive(point)
             source.choose_record(point, captured, self.warm_up)
+            keeper.learn(source.record.buffers)
             if self.warm_up.obstacles(source.record.state):
                 return self.warm_up.continue_towards(point, source.record)
             source.end_warm_up()

@@ -26,6 +26,17 @@ INTEGRATIONS = (
                 consequence="a job that reads a streaming dataset may be unprotected",
             ),
             Adapter(
+                module="datasets.iterable_dataset",
+                targets=(
+                    "ExamplesIterable.__iter__",
+                    "ArrowExamplesIterable.__iter__",
+                    "ArrowExamplesIterable._iter_arrow",
+                    "pyarrow:Table.to_reader",
+                ),
+                install=lazy_installer(f"{__name__}.readers:install"),
+                consequence="a recovery reads a shuffled stream again from the start of its epoch",
+            ),
+            Adapter(
                 module="datasets.arrow_dataset",
                 targets=("table_iter", "Dataset.iter"),
                 install=lazy_installer(

@@ -1,24 +1,30 @@
 """Restorable iterators for the streaming datasets of Hugging Face `datasets`.
 
-Their generators hold threads and Arrow readers, which no snapshot can copy. A restore starts a new iteration and
-moves it to the same position: from the dataset's own `state_dict` if that gives the same examples, and otherwise
-from the start of the epoch.
+Their generators hold threads and large buffers, which no snapshot could copy at every step. A restore starts a new
+iteration and moves it to the same position. It starts from the first of these that gives the same examples: a copy
+of the generators like a loader worker's, the dataset's own `state_dict`, or the start of the epoch.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
+import sys
+import threading
 import time
 import zlib
 from collections.abc import Callable, Iterator
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 from keepstep.patching.declarations import require_attributes
 from keepstep.patching.patches import Patches
 from keepstep.transparent.loaders import cells, scope
+from keepstep.transparent.loaders.checkpoints import Checkpoints
 from keepstep.transparent.loaders.checksums import batch_checksum
+from keepstep.transparent.loaders.copies import LOAD_FAILED, CopyPoint, CopySchedule, LatestCopy, keeper
+from keepstep.transparent.loaders.detaching import WorkerStateError
 from keepstep.transparent.loaders.origin import Origin, Rewind, rewound
 from keepstep.transparent.loaders.packing import pack, unpack
 from keepstep.transparent.loaders.rereading import Meter, Pace, Rereading
@@ -28,6 +34,7 @@ from keepstep.transparent.snapshot import register_rule
 MARK_EXAMPLES = 256  # a restore reads at most twice as many again, if it can start from a mark
 _SHUFFLE_BUFFER = "BufferShuffledExamplesIterable"  # `state_dict` leaves its contents out
 _NAME = "a streaming dataset"
+_GENERATOR_STAGE = "ExamplesIterable"  # `state_dict` leads to the start of its shard, which may have no end
 
 # A number of examples, their checksum, and the dataset's `state_dict` after them.
 Mark = tuple[int, int, bytes]
@@ -53,6 +60,8 @@ def _iterate(name: str, original: Any, dataset: Any, /, *args: Any, **kwargs: An
 class Stream:
     """One iteration over a streaming dataset. `call` is the method that starts it, with its arguments."""
 
+    restarts_its_threads = True  # so none of its stages is taken for a loader that prefetches
+
     def __init__(self, dataset: Any = None, call: Any = None) -> None:
         self.finished = False
         self._dataset, self._call = dataset, call
@@ -66,6 +75,14 @@ class Stream:
         self._rewind: Rewind = ((), (), "")
         self._doubt = ""
         self._pace = Pace()
+        # Its marks are missing, slow to reach, or lack the state of the script's functions.
+        self._needs_copy = False
+        self._checkpoints: Checkpoints | None = None
+        self._schedule = CopySchedule()
+        self._copy = LatestCopy()
+        self._obstacle = ""
+        self._saved_count = 0
+        self._thread = 0  # that has taken the last example
 
     def __iter__(self) -> Stream:
         return self
@@ -76,9 +93,11 @@ class Stream:
         if self._start is None:
             self._start = int(self._dataset.epoch), self._dataset._starting_state_dict
             self._origin, self._is_marked = self._take_origin(), _can_mark(self._dataset)
+            self._needs_copy = not self._is_marked or _reads_generator(self._dataset)
             self._iterator = self._open()
         self.resume()
         assert self._iterator is not None
+        self._thread = threading.get_ident()
         started_s = time.monotonic()
         try:
             example = next(self._iterator)
@@ -87,6 +106,8 @@ class Stream:
             raise
         self._count, self._checksum = self._count + 1, _extended(self._checksum, example)
         self._pace.add(started_s)
+        if self._count == 1:
+            self._prepare_copies()
         if self._is_marked and self._checksum is not None and self._count % MARK_EXAMPLES == 0:
             with contextlib.suppress(Exception):  # marks only save time
                 self._marks = (
@@ -97,14 +118,41 @@ class Stream:
 
     def close(self) -> None:
         iterator, self._iterator, self._origin, self.finished = self._iterator, None, None, True
+        self._checkpoints = None
+        keeper.own_loaders.discard(self)
         _close(iterator)
+
+    def save_if_due(self, step: int) -> None:
+        """Call at a commit point. Copy the generators if their schedule says so."""
+        if not self._needs_copy or self._checkpoints is None or self._thread != threading.get_ident():
+            return
+        # A restored stream counts from the beginning, because a lost node may have taken a holder of its copy.
+        unsaved_s = self._pace.seconds_for(self._count - self._saved_count)
+        if self._checksum is None or not self._schedule.is_due(step, unsaved_s):
+            return
+        started_s = time.monotonic()
+        try:
+            checkpoint = self._checkpoints.save(_as_loop(self._iterator), epoch_ends=False, repetition_s=0.0)
+            offer = self._schedule.offer(checkpoint.buffers, checkpoint.restart_s)
+        except Exception as error:  # copies only save time
+            self._obstacle = str(error) if isinstance(error, WorkerStateError) else repr(error)
+        else:
+            work_s = self._pace.seconds_for(self._count)
+            self._copy.add(offer, self._count, work_s=work_s, checksum=self._checksum)
+            self._saved_count = self._count
+            self._obstacle = ""
+        self._schedule.charge(started_s)
 
     def capture(self) -> dict[str, Any] | None:
         if self.finished:
             return None
         rewind = self._origin.rewind() if self._origin else self._rewind
         self._rewind = (*self._rewind[:2], rewind[2])
+        self._needs_copy = self._needs_copy or bool(rewind[0])
+        # A loader worker copies all of its state, and a rank refers to a copy.
+        extras = {"iterator": self._iterator if scope.in_worker else None, "copy": self._copy.capture()}
         return {
+            **(extras if self._needs_copy else {}),
             "source": (self._dataset, self._call, self._start, self._is_marked),
             "position": (self._count, self._checksum),
             "rewind": rewind,
@@ -120,8 +168,12 @@ class Stream:
         if self.finished:
             return None
         start = self._marks[0][0] if self._marks and self._marks[0][0] < self._count else 0
-        reason = "" if self._is_marked else "its state_dict() leaves out its shuffle buffer"
-        return Rereading(self._pace.seconds_for(self._count - start), _NAME, reason)
+        if (point := self._copy.point) is not None:
+            start = point.position
+        seconds = self._pace.seconds_for(self._count - start) + (0.0 if point is None else point.restart_s)
+        obstacle = self._obstacle or self._copy.failure
+        reason = obstacle and f"it cannot be saved: {obstacle}"
+        return Rereading(seconds, _NAME, reason)
 
     def restore(self, state: dict[str, Any] | None) -> None:
         if state is None:
@@ -130,6 +182,9 @@ class Stream:
         self._dataset, self._call, self._start, self._is_marked = state["source"]
         (self._count, self._checksum), self._rewind = state["position"], state["rewind"]
         self._marks = state["progress"]
+        self._needs_copy = "copy" in state or not self._is_marked
+        self._iterator = state.get("iterator")
+        self._copy = LatestCopy(state.get("copy"))
 
     def resume(self) -> None:
         """After a restore, move a new iteration to the recorded position."""
@@ -139,10 +194,11 @@ class Stream:
         generators = [(one, cells.read(one, "")) for one in cells.global_generators().values()]
         try:
             # A mark needs examples after it, which start the iteration and show whether the mark was right.
-            for mark in (*[one for one in self._marks[:1] if one[0] < self._count], None):
+            marks = [mark for mark in self._marks[:1] if mark[0] < self._count]
+            for start in (*filter(None, [self._copy.point]), *marks, None):
                 with rewound(self._rewind):
                     self._origin = self._take_origin(self._rewind[2])
-                    if self._seek(mark):
+                    if self._seek(start):
                         break
             else:
                 self._doubt = "the examples that it read again came out differently"
@@ -162,28 +218,84 @@ class Stream:
         doubt = self._doubt or self._rewind[2]
         return f"a streaming dataset may not continue exactly: {doubt}" if doubt else None
 
-    def _seek(self, mark: Mark | None) -> bool:
-        """Read from a mark or the start up to the position, and return whether the examples were the same."""
+    def _seek(self, start: CopyPoint | Mark | None) -> bool:
+        """Read from a copy, a mark or the beginning up to the position. Returns whether the examples were the same."""
         assert self._start is not None
-        dataset, (epoch, state) = self._dataset, self._start
-        checksum: int | None
-        count, checksum = (0, 0) if mark is None else mark[:2]
-        _close(self._iterator)
+        dataset = self._dataset
         present = dataset._epoch, dataset._starting_state_dict
-        dataset._epoch, dataset._starting_state_dict = epoch, state if mark is None else unpack(mark[2])
+        dataset._epoch, dataset._starting_state_dict = self._start
         try:
-            self._iterator = self._open()
-            started_s = time.monotonic()
-            with Meter(_NAME, self._count - count) as meter:
-                for done in range(1, self._count - count + 1):
-                    checksum = _extended(checksum, next(self._iterator))
-                    meter.show(done)
-            self._pace.add(started_s, self._count - count)
+            with contextlib.ExitStack() as undo:
+                if (position := self._reopen(start, undo)) is None:
+                    return False
+                assert self._iterator is not None
+                count, checksum = position
+                started_s = time.monotonic()
+                with Meter(_NAME, self._count - count) as meter:
+                    for done in range(1, self._count - count + 1):
+                        checksum = _extended(checksum, next(self._iterator))
+                        meter.show(done)
+                        if start is None and done == 1:
+                            self._prepare_copies()
+                self._pace.add(started_s, self._count - count)
         except StopIteration:
             return False
         finally:
             dataset._epoch, dataset._starting_state_dict = present
         return checksum is not None and checksum == self._checksum
+
+    def _reopen(
+        self, start: CopyPoint | Mark | None, undo: contextlib.ExitStack
+    ) -> tuple[int, int | None] | None:
+        """Start a new iteration. Returns the count and checksum of the examples before it, or None if it failed.
+
+        Args:
+            undo: Gets what puts the script's variables back after a copy has changed them. They are in the snapshot.
+        """
+        copy = None
+        if isinstance(start, CopyPoint) and (copy := keeper.fetch(start.name)) is None:
+            return None
+        _close(self._iterator)
+        self._iterator = self._open()
+        self._checkpoints = None
+        # A copy holds what has changed since the first example of the epoch, so each process must see that one.
+        if start is not None and self._needs_copy and not scope.in_worker:
+            next(self._iterator)
+            self._prepare_copies()
+        if isinstance(start, CopyPoint):
+            return (start.position, start.checksum) if self._load(copy, undo) else None
+        if start is not None:
+            _close(self._iterator)
+            self._dataset._starting_state_dict = unpack(start[2])
+            self._iterator = self._open()
+            return start[:2]
+        return 0, 0
+
+    def _prepare_copies(self) -> None:
+        """Call after the first example."""
+        if scope.in_worker:
+            return
+        try:
+            roots = {"dataset": self._dataset}
+            self._checkpoints = Checkpoints(roots, {}, is_scripts=lambda cell: not _is_position(cell))
+        except Exception as error:  # an unusual object must not stop the training
+            self._obstacle = f"its dataset could not be inspected ({error!r})"
+        else:
+            keeper.own_loaders.add(self)
+
+    def _load(self, copy: memoryview | None, undo: contextlib.ExitStack) -> bool:
+        if copy is None or self._checkpoints is None:
+            return False
+        loop = _as_loop(self._iterator)
+        self._iterator = None  # the load closes it by dropping the last reference
+        try:
+            self._checkpoints.load(copy, loop, undo)
+        except Exception as error:
+            print(LOAD_FAILED.format(error), file=sys.stderr, flush=True)
+            return False
+        finally:
+            self._iterator = loop["fetcher"].dataset_iter
+        return True
 
     def _open(self) -> Iterator[Any]:
         name, args, kwargs = self._call
@@ -199,15 +311,29 @@ def _is_position(cell: cells.Cell) -> bool:
     return owner == "datasets" or "_state_dict" in cell.path or "hffs_cache" in cell.path
 
 
+def _as_loop(iterator: Any) -> dict[str, Any]:
+    """Return the variables that PyTorch's worker loop would have for `iterator`."""
+    return {"fetcher": SimpleNamespace(dataset_iter=iterator, ended=False)}
+
+
 def _can_mark(dataset: Any) -> bool:
+    return all(type(stage).__name__ != _SHUFFLE_BUFFER for stage in _stages(dataset))
+
+
+def _reads_generator(dataset: Any) -> bool:
+    """Whether a copy does better than marks. An asynchronous function has an event loop, which cannot be copied."""
+    stages = list(_stages(dataset))
+    if any(inspect.iscoroutinefunction(vars(stage).get("function")) for stage in stages):
+        return False
+    return any(type(stage).__name__ == _GENERATOR_STAGE for stage in stages)
+
+
+def _stages(dataset: Any) -> Iterator[Any]:
     waiting = [dataset._ex_iterable]
     while waiting:
-        stage = waiting.pop()
-        if type(stage).__name__ == _SHUFFLE_BUFFER:
-            return False
+        yield (stage := waiting.pop())
         fields = vars(stage)
         waiting += [fields["ex_iterable"]] if "ex_iterable" in fields else fields.get("ex_iterables", ())
-    return True
 
 
 def _extended(checksum: int | None, example: object) -> int | None:

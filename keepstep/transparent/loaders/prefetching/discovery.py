@@ -69,6 +69,8 @@ _classes_with_rule: set[str] = set()
 _copied_classes: set[str] = set()  # the snapshot that a warm-up heads for holds their insides
 _captured_sites: set[int | None] = set()
 _being_built: set[int] = set()  # the addresses of the objects of the running restore
+# Those of sources that a restore starts again with all their stages. Such a stage must not be moved on its own too.
+_restarted_threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 
 
 def install() -> None:
@@ -196,6 +198,8 @@ def _has_rule(prefetcher: Prefetcher) -> bool:
 
 def _start_thread(original: Callable[..., None], thread: threading.Thread, /) -> None:
     with contextlib.suppress(Exception):  # the thread survey then reports the thread
+        if _is_watching() and _is_within_restarted_source():
+            _restarted_threads.add(thread)
         if _is_watching() and (owner := _owner_of_thread() or _find_on_stack()):
             owner.threads[id(thread)] = thread
             if not owner.has_had_threads:
@@ -205,6 +209,12 @@ def _start_thread(original: Callable[..., None], thread: threading.Thread, /) ->
                 owner.start_site = hash(tuple(lines))
                 owner.is_successor = owner.start_site in _captured_sites
     original(thread)
+
+
+def _is_within_restarted_source() -> bool:
+    return threading.current_thread() in _restarted_threads or any(
+        class_attribute(type(obj), "restarts_its_threads") is True for obj, _ in _running_methods()
+    )
 
 
 def _find_on_stack() -> Prefetcher | None:
@@ -485,7 +495,9 @@ class _Loaders(threads.LoaderThreads):
         return objects
 
     def threads(self, *, with_rule: bool) -> set[int]:
-        return {ident for found in _all() if _has_rule(found) == with_rule for ident in _idents(found)}
+        idents = {ident for found in _all() if _has_rule(found) == with_rule for ident in _idents(found)}
+        restarted = {thread.ident or 0 for thread in _running_restarted_threads()}
+        return idents | restarted if with_rule else idents - restarted
 
     def apply_rule(self, idents: Collection[int]) -> bool:
         return any(_apply_rule(found) for found in _all() if not _idents(found).isdisjoint(idents))
@@ -506,6 +518,12 @@ class _Loaders(threads.LoaderThreads):
 
     def end_restore(self) -> None:
         _copied_classes.clear()
+
+
+def _running_restarted_threads() -> list[threading.Thread]:
+    """The set itself cannot be iterated, because other threads add to it."""
+    threads = threading.enumerate() if _restarted_threads else []
+    return [thread for thread in threads if thread in _restarted_threads]
 
 
 def _idents(prefetcher: Prefetcher) -> set[int]:

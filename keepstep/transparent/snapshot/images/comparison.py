@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from keepstep.transparent.snapshot.images.image import ONCE_LOCAL, Image
 from keepstep.transparent.snapshot.images.nodes import (
     BOXES,
+    DETACHED,
     SCOPES,
     HeapNode,
     edges,
@@ -239,6 +240,8 @@ def _is_opaque(node: HeapNode) -> bool:
         return not node.name.startswith(("iterator", "builtins.", "itertools.", "numpy.random."))
     if node.kind == "tensor":
         return node.meta[1] is not None  # its graph may have been replaced by one that raises
+    if node.kind == "stored":
+        return node.name == DETACHED
     return node.kind in ("rule", "single", "storage") or (node.kind == "array" and node.meta[0] == "stored")
 
 

@@ -14,6 +14,8 @@ _MIN_ADDRESS, _MAX_ADDRESS, _ALIGNMENT = 1 << 32, 1 << 48, 8
 
 #: Kinds that describe an object by its class, attributes, slots and items.
 BOXES = ("box", "history", "large")
+#: The name of a node whose object the `detach` of a `Heap` has taken over.
+DETACHED = "detached"
 #: Kinds whose `meta` names their children.
 SCOPES = ("scope", "variables")
 #: The bases of the boxes whose items are keys and values in turn.

@@ -105,6 +105,7 @@ class CaptureContext:
 
     Attributes:
         isolated: Whether the user's modules count as libraries.
+        detach: The argument of `Heap`.
         with_storages: False if the result is not stored, so that `storages` need not describe anything.
         script_globals: The globals of `__main__`.
         unread: Returns the values of `script_globals` with UNREAD for those that can be left out.
@@ -120,6 +121,7 @@ class CaptureContext:
     bulk: Bulk
     isolated: bool
     has_grown: Callable[[int], bool]
+    detach: Callable[[Any], Hashable | None] | None = None
     with_storages: bool = True
     named: Mapping[int, Hashable] = field(default_factory=dict)
     script_globals: dict[str, Any] | None = None

@@ -74,6 +74,8 @@ class Box(ObjectKind):
     def watches(self, obj: Any, capture: CaptureContext) -> bool:
         if id(obj) in capture.bulk.histories.tracked:
             return False
+        if capture.detach is not None:
+            return True
         return _layout(type(obj)).length(obj) < LARGE or id(obj) in capture.bulk.exact
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:

@@ -313,6 +313,8 @@ class Reduced(ObjectKind):
             return _sealed(obj, capture)
         if function is iter:  # an iterator over a dict or set becomes one over a list of the remaining items
             name, state = "iterator", state or None
+        elif name == "itertools.islice" and len(arguments) == 2:  # it is exhausted, and its copy has four
+            arguments = (*arguments, 0, 1)
         elif issubclass(type(obj), BaseException) and type(state) is dict:
             state = state or None  # an empty dict only exists once a capture has asked for it
         meta = None

@@ -83,7 +83,7 @@ def _is_flat(items: list[Any]) -> bool:
     return False
 
 
-def _compacted(obj: Any) -> Any:
+def compacted(obj: Any) -> Any:
     """Copy Arrow data that a snapshot can store, because the pickle of a slice has all that it was cut from."""
     arrow = sys.modules.get("pyarrow.lib")
     if arrow is None or not isinstance(
@@ -96,8 +96,8 @@ def _compacted(obj: Any) -> Any:
         if isinstance(obj, arrow.Array):
             return arrow.concat_arrays([obj])
         if isinstance(obj, arrow.ChunkedArray):
-            return arrow.chunked_array(list(map(_compacted, obj.chunks)), obj.type)
-        return obj.from_arrays(list(map(_compacted, obj.columns)), schema=obj.schema)
+            return arrow.chunked_array(list(map(compacted, obj.chunks)), obj.type)
+        return obj.from_arrays(list(map(compacted, obj.columns)), schema=obj.schema)
     except arrow.ArrowException:  # not implemented for every type
         return obj
 
@@ -109,6 +109,7 @@ class Bulk:
         exact: Containers that are walked although they are large, and sealed objects that keep changing.
         in_setup: Whether this is the first capture, whose data a replacement builds itself.
         unstored: How many later pools were too large to be stored.
+        stores_all: Whether no pool is too large for that.
     """
 
     def __init__(self, reducer: Reducer | None, histories: Histories) -> None:
@@ -118,6 +119,7 @@ class Bulk:
         self.exact: set[int] = set()
         self.in_setup = True
         self.unstored = 0
+        self.stores_all = False
         self.reducer = reducer  # None: presume nothing constant
         self._rotation: Iterator[tuple[ItemPool, int]] = iter(())
         self._credit_bytes = 0
@@ -126,7 +128,8 @@ class Bulk:
         self._was_all_checked = True
 
     def _encode(self, pool: ItemPool, previous: ItemPool | None = None) -> ItemPool:
-        pool.encode(_MAX_STORED_SETUP_BYTES if self.in_setup else _MAX_STORED_BYTES, previous)
+        limit_bytes = _MAX_STORED_SETUP_BYTES if self.in_setup else _MAX_STORED_BYTES
+        pool.encode(sys.maxsize if self.stores_all else limit_bytes, previous)
         self.unstored += not (self.in_setup or pool.pages)
         return pool
 
@@ -211,7 +214,7 @@ class Bulk:
         if not self.holds(obj) or key in self.exact:
             # The digests of a rank's setup data are in stored checkpoints, so its pickles must stay as they are.
             is_setup_data = self.in_setup and self.reducer is not None
-            pool = ItemPool(content, [obj if is_setup_data else _compacted(obj)], 1)
+            pool = ItemPool(content, [obj if is_setup_data else compacted(obj)], 1)
             if content is Content.SEALED and self.reducer is None:
                 self.exact.add(key)
             if key in self.exact:

@@ -90,6 +90,17 @@ class PeerDirectory:
         """The backup nodes for this worker's per-rank state: two, one or none."""
         return [PeerRoute(node, address) for node, address in self._backups.items()]
 
+    @property
+    def own_route(self) -> PeerRoute | None:
+        """This node's agent, once its address has been announced."""
+        node = self._identity.node
+        return PeerRoute(node, address) if (address := self._peers.get(node)) else None
+
+    def has_lost(self, route: PeerRoute) -> bool:
+        """Return whether an agent is known to be gone. A drill gets no announcements, and knows of none."""
+        peers = self._peers
+        return bool(peers) and peers.get(route.node) != route.address
+
     def dial_store(self, generation: Generation) -> Dial:
         """Return a dial function for the store of `generation`, on this node's agent or a remote one."""
         identity, node = self._identity, generation.store
@@ -133,11 +144,15 @@ class PeerDirectory:
         address = self._peers.get(node, "")
         if not address:
             raise ProtectionError(f"the address of {node} is unknown")
-        with self.dial(PeerRoute(node, address), "mirror", on_socket) as sock:
+        return self.dial_mirror_at(PeerRoute(node, address), on_socket)
+
+    def dial_mirror_at(self, route: PeerRoute, on_socket: SocketCallback) -> socket.socket:
+        """Like `dial`, for the mirror listener of the agent at `route`."""
+        with self.dial(route, "mirror", on_socket) as sock:
             referral = codec.decode(framing.recv_frame(sock) or b"")
         if not isinstance(referral, MirrorListening):
             raise WireError(f"expected MirrorListening, got {type(referral).__name__}")
-        return self.dial(PeerRoute(node, referral.address), "mirror", on_socket)
+        return self.dial(PeerRoute(route.node, referral.address), "mirror", on_socket)
 
 
 def _dial_own_agent(identity: Identity, on_socket: SocketCallback) -> socket.socket:

@@ -14,7 +14,7 @@ from keepstep.transparent.capture import Captured, CommitPoint
 from keepstep.transparent.changes.adaptation import RecordAdaptation
 from keepstep.transparent.changes.review import SetupCauses
 from keepstep.transparent.changes.sources import SourceEdit
-from keepstep.transparent.loaders.checkpoints import InlineStorages
+from keepstep.transparent.loaders.detaching import InlineStorages
 from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute
 from keepstep.transparent.snapshot import Heap, decode
 from keepstep.transparent.snapshot.modules import UserModules

@@ -11,7 +11,7 @@ import torch
 from keepstep.patching.registry import IntegrationRegistry
 from keepstep.transparent import loaders
 from keepstep.transparent.integrations import catalog, hf_datasets, mosaic, pyarrow
-from keepstep.transparent.loaders.checkpoints import InlineStorages
+from keepstep.transparent.loaders.detaching import InlineStorages
 from keepstep.transparent.snapshot import Heap, decode
 
 _patched = []

@@ -5,7 +5,7 @@ import textwrap
 import pytest
 
 from keepstep.transparent.integrations.pyarrow.readers import ArrowBatches
-from keepstep.transparent.loaders.checkpoints import InlineStorages
+from keepstep.transparent.loaders.detaching import InlineStorages
 from keepstep.transparent.snapshot import Heap, decode
 from keepstep.worker.process.errors.error_origin import is_internal
 from tests.unit.transparent.snapshot.running import assert_restorable, record, write_script

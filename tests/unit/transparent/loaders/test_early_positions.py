@@ -51,7 +51,7 @@ def test_last_batch_outweighs_the_state_in_judging_a_warm_up(checksums, prefetch
     [([], [], True), ([], ["a"], False), (["a"], [], False), (["a", "b"], ["b"], True)],
 )
 def test_end_of_an_iteration_alone_matches_only_if_no_batch_preceded_it(expected, batches, is_same):
-    assert repeat_entries([*map(entry_of, expected), END], None, batches.__iter__) == is_same
+    assert repeat_entries([*map(entry_of, expected), END], None, batches.__iter__, "a loader") == is_same
 
 
 @pytest.mark.parametrize(

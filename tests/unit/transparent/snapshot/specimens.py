@@ -300,6 +300,7 @@ STANDARD = """
     used(itertools.groupby("aabbc")) => [(key, list(group)) for key, group in x]
     used(next(itertools.groupby("aaab"))[1])
     used(itertools.islice(counter(), 1, 9, 2))
+    [exhausted := itertools.islice(counter(), 2), list(exhausted)][0]
     used(itertools.starmap(pow, [(1, 2), (3, 4)]))
     used(itertools.pairwise([[1], [2], [3], [4]]))
     used(getattr(itertools, "batched", zip)([[1], [2], [3]], *([2] if sys.version_info >= (3, 12) else [])))

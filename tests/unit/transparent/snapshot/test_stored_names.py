@@ -3,7 +3,7 @@
 import pkgutil
 
 from keepstep.transparent.integrations.hf_datasets.streams import Stream
-from keepstep.transparent.loaders.checkpoints import InlineStorages
+from keepstep.transparent.loaders.detaching import InlineStorages
 from keepstep.transparent.snapshot import Heap, decode, stored_names
 from keepstep.transparent.snapshot.images.image import encode
 
