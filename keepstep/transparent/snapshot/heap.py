@@ -354,7 +354,10 @@ class Heap:
             elif unread := self._stack.unread.intersection(holders) - self._stack.disposable:
                 self._stack.disposable |= unread
                 changed = True
-            elif any(map(_apply_rule, reversed(cpython.objects_at(array("Q", holders))))):
+            # A rule would apply to the rank's snapshots too, which one loader's checkpoint must not decide.
+            elif walker.capture.detach is None and any(
+                map(_apply_rule, reversed(cpython.objects_at(array("Q", holders))))
+            ):
                 changed = True
             elif held := _held_steps(route, walker):
                 holder, name = held[-1]
