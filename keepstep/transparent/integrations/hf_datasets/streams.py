@@ -30,6 +30,7 @@ from keepstep.transparent.loaders.packing import pack, unpack
 from keepstep.transparent.loaders.rereading import Meter, Pace, Rereading
 from keepstep.transparent.loaders.rules import SourceRule
 from keepstep.transparent.snapshot import register_rule
+from keepstep.transparent.snapshot.modules import namespace_of
 
 MARK_EXAMPLES = 256  # a restore reads at most twice as many again, if it can start from a mark
 _SHUFFLE_BUFFER = "BufferShuffledExamplesIterable"  # `state_dict` leaves its contents out
@@ -60,8 +61,6 @@ def _iterate(name: str, original: Any, dataset: Any, /, *args: Any, **kwargs: An
 class Stream:
     """One iteration over a streaming dataset. `call` is the method that starts it, with its arguments."""
 
-    restarts_its_threads = True  # so none of its stages is taken for a loader that prefetches
-
     def __init__(self, dataset: Any = None, call: Any = None) -> None:
         self.finished = False
         self._dataset, self._call = dataset, call
@@ -83,6 +82,19 @@ class Stream:
         self._obstacle = ""
         self._saved_count = 0
         self._thread = 0  # that has taken the last example
+
+    @staticmethod
+    def rebuilt_among(objects: list[Any]) -> set[int]:
+        """Return the addresses of the library's objects, and of their records of the position.
+
+        The threads that read ahead may change these. No stage is then taken for a prefetching loader of its own.
+        """
+        own = [obj for obj in objects if str(type(obj).__module__).partition(".")[0] == "datasets"]
+        records = [namespace_of(obj).get("_state_dict") for obj in own]
+        for record in records:
+            if type(record) in (dict, list):
+                records += list(record.values() if type(record) is dict else record)
+        return set(map(id, (*own, *records)))
 
     def __iter__(self) -> Stream:
         return self

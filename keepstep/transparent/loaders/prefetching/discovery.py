@@ -70,7 +70,8 @@ _copied_classes: set[str] = set()  # the snapshot that a warm-up heads for holds
 _captured_sites: set[int | None] = set()
 _being_built: set[int] = set()  # the addresses of the objects of the running restore
 # Those of sources that a restore starts again with all their stages. Such a stage must not be moved on its own too.
-_restarted_threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
+# Each has its source's class, whose `rebuilt_among` tells the objects of those stages from the script's.
+_restarted_threads: weakref.WeakKeyDictionary[threading.Thread, Any] = weakref.WeakKeyDictionary()
 
 
 def install() -> None:
@@ -198,8 +199,8 @@ def _has_rule(prefetcher: Prefetcher) -> bool:
 
 def _start_thread(original: Callable[..., None], thread: threading.Thread, /) -> None:
     with contextlib.suppress(Exception):  # the thread survey then reports the thread
-        if _is_watching() and _is_within_restarted_source():
-            _restarted_threads.add(thread)
+        if _is_watching() and (source := _restarted_source()) is not None:
+            _restarted_threads[thread] = source
         if _is_watching() and (owner := _owner_of_thread() or _find_on_stack()):
             owner.threads[id(thread)] = thread
             if not owner.has_had_threads:
@@ -211,10 +212,11 @@ def _start_thread(original: Callable[..., None], thread: threading.Thread, /) ->
     original(thread)
 
 
-def _is_within_restarted_source() -> bool:
-    return threading.current_thread() in _restarted_threads or any(
-        class_attribute(type(obj), "restarts_its_threads") is True for obj, _ in _running_methods()
-    )
+def _restarted_source() -> type | None:
+    """Return the class of the source that this thread is running, if a restore starts that with all its stages."""
+    classes = (type(obj) for obj, _ in _running_methods())
+    sources = (cls for cls in classes if class_attribute(cls, "rebuilt_among") is not None)
+    return _restarted_threads.get(threading.current_thread()) or next(sources, None)
 
 
 def _find_on_stack() -> Prefetcher | None:
@@ -494,6 +496,10 @@ class _Loaders(threads.LoaderThreads):
                 objects += [loader, prefetcher.iterator(), *prefetcher.parts.values()]
         return objects
 
+    def rebuilt_among(self, thread: threading.Thread | None, objects: list[object]) -> set[int]:
+        source = None if thread is None else _restarted_threads.get(thread)
+        return set() if source is None else source.rebuilt_among(objects)
+
     def threads(self, *, with_rule: bool) -> set[int]:
         idents = {ident for found in _all() if _has_rule(found) == with_rule for ident in _idents(found)}
         restarted = {thread.ident or 0 for thread in _running_restarted_threads()}
@@ -521,7 +527,7 @@ class _Loaders(threads.LoaderThreads):
 
 
 def _running_restarted_threads() -> list[threading.Thread]:
-    """The set itself cannot be iterated, because other threads add to it."""
+    """The table itself cannot be iterated, because other threads add to it."""
     threads = threading.enumerate() if _restarted_threads else []
     return [thread for thread in threads if thread in _restarted_threads]
 

@@ -18,7 +18,7 @@ import threading
 import weakref
 from array import array
 from collections import deque
-from collections.abc import Collection, Hashable, Iterable
+from collections.abc import Callable, Collection, Hashable, Iterable
 from dataclasses import dataclass, field
 from types import CodeType, CoroutineType, FrameType, FunctionType, GeneratorType, MethodType
 from typing import Any
@@ -172,6 +172,7 @@ class ThreadSurvey:
         changing: The reason for each thread that causes an omission.
         loader_threads: The threads of the loaders that are restored through their own methods. They may change
             `loader_objects`, the addresses of those loaders and their parts.
+        rebuilt_among: Returns the addresses of those objects that the loader of a given thread builds again.
     """
 
     _walker: HeapWalker
@@ -182,6 +183,7 @@ class ThreadSurvey:
         self.changing: dict[int, str] = {}
         self.loader_threads: set[int] = set()
         self.loader_objects: set[int] = set()
+        self.rebuilt_among: Callable[[threading.Thread | None, list[object]], set[int]] = lambda *_: set()
         self._root = 0
         self._signature: object = None
         self._age = 0  # in captures since the signature has changed
@@ -323,7 +325,9 @@ class ThreadSurvey:
         for ident, subject in subjects.items():
             self._find_shared(subject)
             if ident in self.loader_threads:
-                subject.shared = [(obj, key) for obj, key in subject.shared if key not in self.loader_objects]
+                rebuilt = self.rebuilt_among(subject.thread, list(subject.effects.objects.values()))
+                covered = self.loader_objects | rebuilt
+                subject.shared = [(obj, key) for obj, key in subject.shared if key not in covered]
         drained = set[int]().union(*(subject.drained() for subject in subjects.values()))
         for ident, subject in subjects.items():
             if (problem := self._prefetch_problem(subject, drained)) is not None:
