@@ -48,7 +48,7 @@ def follow_migrations(job: Job, before: Mapping[int, int | None], limit_s: float
         moving = {move["rank"]: move for move in status.get("moves", []) if move["rank"] in before}
         for rank, move in moving.items():
             text = _STAGE_MESSAGES[move["stage"]].format(**{**move, "waits": move["waits"] or "a target"})
-            if move["stage"] == "lending" and move["waits"]:
+            if move["stage"] in ("lending", "preparing") and move["waits"]:
                 text += f"; waiting for {move['waits']}"
             if printed.get(rank) != text:
                 printed[rank] = text

@@ -36,6 +36,7 @@ from tests.transparent.test_forked_spares import (
     hold_for_successors,
 )
 from tests.transparent.test_memory_save import check_saved_after_failed_warm_ups
+from tests.transparent.test_rereading import check_catch_up, migrating_job
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("baselines")]
 
@@ -58,6 +59,11 @@ def test_every_collective_is_replayed_or_restarts_its_rank(tmp_path: Path) -> No
     kills = [Kill(4, at="only small collectives"), Kill(9, at="all collectives")]
     outcome = check(tmp_path, JobDescription(SCRIPTS / "every_collective.py", ["transparent"]), kills)
     assert outcome.incidents[-1]["restarted_in_place"] == [0]
+
+
+@pytest.mark.timeout(600)
+def test_migrations_target_catches_up_with_a_loader_that_pins_memory(tmp_path: Path) -> None:
+    check_catch_up(tmp_path, migrating_job(tmp_path, "workers", "--device", "cuda"))
 
 
 def test_every_collective_in_model_aware_mode(lane: Lane) -> None:

@@ -1,5 +1,6 @@
 """Shuffled streams continue from saved copies of their buffers, and are exact without them."""
 
+import dataclasses
 import json
 import signal
 
@@ -14,6 +15,7 @@ from tests.transparent.harness import (
     run_protected,
     shared_baseline,
 )
+from tests.transparent.harness.commands import command
 from tests.transparent.harness.drills import BACK_TO_BACK, Drills, drill_results
 
 ROWS = {
@@ -52,6 +54,13 @@ def test_copies_survive_the_loss_of_one_node_after_another(tmp_path, job_with):
     job = job_with(nodes=2, spares=2, options=NO_DRILLS, unverified="drill")
     outcome = check(tmp_path, job, plan)
     assert early_reads(outcome) == [2, 2], outcome.describe()
+
+
+def test_target_catches_up_from_the_copies_and_makes_its_own(tmp_path, job_with):
+    plan = [dataclasses.replace(command("migrate", "--rank", "1"), step=95), Kill(190, ranks=(1,))]
+    outcome = check(tmp_path, job_with(options=NO_DRILLS, unverified="drill"), plan)
+    assert early_reads(outcome) == [2, 2], outcome.describe()
+    assert "to catch up" in outcome.console and "after the switch" not in outcome.console
 
 
 def test_checkpoints_hold_the_copies(tmp_path, job_with):

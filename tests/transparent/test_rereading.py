@@ -28,7 +28,7 @@ from tests.transparent.harness.outcome import SentKill
 
 pytestmark = pytest.mark.timeout(600)
 
-WAIT_S = 120
+WAIT_S = 200
 # Without progress, a replacement would be given up after about 20 s.
 SHORT_TIMEOUTS = ("--timeouts", "setup=8,communicator=2", "--drill-interval", "0")
 
@@ -113,3 +113,97 @@ def test_resume_shows_its_rereading_and_outlasts_the_timeouts(tmp_path):
     assert_continues(baseline, first, second)
     assert re.search(r"rank \d is reading .* left \(and 1 other worker\)", second.console), second.console
     assert not second.incidents[1:] and "has not advanced" not in second.console
+
+
+# ---- migrations ----
+
+
+def migrating_job(tmp_path: Path, source: str, *arguments: str) -> JobDescription:
+    """Return a job that is far into its second epoch at step 250."""
+    options = {"options": ("--drill-interval", "0"), "ignored": ("events-*.log",)}
+    return described(tmp_path, "--epochs", "20", "480", "--events", *arguments, source=source, **options)
+
+
+def events(tmp_path: Path) -> list[str]:
+    return (tmp_path / "protected/outputs/events-1.log").read_text().splitlines()
+
+
+def pid_of_rank(status, rank: int) -> int:
+    return next(row["pid"] for row in status["workers"] if row["rank"] == rank)
+
+
+@pytest.mark.parametrize("source", ["workers", "persistent", "spawned", "datasets"])
+def test_target_catches_up_while_the_rank_trains(tmp_path, source):
+    check_catch_up(tmp_path, migrating_job(tmp_path, source))
+
+
+def check_catch_up(tmp_path: Path, job: JobDescription) -> None:
+    seen = {}
+
+    def migrate(run_dir: Path) -> None:
+        ask(run_dir, "migrate", "--rank", "1")
+        seen["status"] = await_status(run_dir, lambda status: status["state"] == "running")
+
+    baseline = run_baseline(tmp_path / "baseline", job)
+    plan = [
+        Call(250, migrate, pace_s=1.0),
+        Call(470, lambda _: seen.update(events=events(tmp_path))),
+        Kill(480),
+    ]
+    outcome = run_protected(tmp_path / "protected", job, plan)
+    assert_equivalent(baseline, outcome)
+    assert "the target of rank 1, has read" in outcome.console, outcome.console
+    # The sandbox has dropped the lines of what the target read ahead.
+    own = [event for event in seen["events"] if event.endswith(f" {pid_of_rank(seen['status'], 1)}")]
+    samples_in_pause = [event.split()[0] for event in own].index("step")
+    assert samples_in_pause < 120, "of at least 460"
+    assert sum(event.startswith("sample") for event in own) > 120
+
+
+def test_migration_that_is_abandoned_while_its_target_reads_leaves_the_job_untouched(tmp_path):
+    job = migrating_job(tmp_path, "workers")
+    seen = {}
+
+    def lose_targets(run_dir: Path) -> None:
+        (tmp_path / "told/slow").touch()
+        seen["before"] = await_status(run_dir, bool)
+        ask(run_dir, "migrate", "--rank", "1", "--wait", "0")
+        for _ in range(3):  # the migration is canceled when it has lost that many targets
+            status = await_status(
+                run_dir, lambda status: is_reading(status) and status["rereading"]["is_ahead"]
+            )
+            assert status["state"] == "running"
+            worker = kill(status, worker=status["rereading"]["worker"]).workers[0]
+            await_status(
+                run_dir,
+                lambda status, worker=worker: worker not in [row["worker"] for row in status["workers"]],
+            )
+        await_status(run_dir, lambda status: not status["moves"])
+
+    job = dataclasses.replace(job, options=(*job.options, "--max-restarts", "9"))
+    baseline = run_baseline(tmp_path / "baseline", job)
+    outcome = run_protected(tmp_path / "protected", job, [Call(250, lose_targets)])
+    assert_equivalent(baseline, outcome)
+    assert not outcome.incidents
+    assert {event.split()[1] for event in events(tmp_path)} == {str(pid_of_rank(seen["before"], 1))}
+
+
+@pytest.mark.parametrize("source", ["workers", "datasets"])
+def test_target_takes_the_rank_if_its_source_dies_while_it_reads(tmp_path, source):
+    job = migrating_job(tmp_path, source)
+    seen = {}
+
+    def migrate_and_kill(run_dir: Path) -> None:
+        (tmp_path / "told/slow").touch()
+        ask(run_dir, "migrate", "--rank", "1", "--wait", "0")
+        seen["status"] = await_status(run_dir, is_reading)
+        seen["kill"] = kill(seen["status"], worker=1)
+        await_status(run_dir, lambda status: is_reading(status) and not status["rereading"]["is_ahead"])
+        (tmp_path / "told/slow").unlink()
+
+    baseline = run_baseline(tmp_path / "baseline", job)
+    outcome = run_protected(tmp_path / "protected", job, [Call(250, migrate_and_kill)])
+    outcome.kills.append(seen["kill"])
+    assert_equivalent(baseline, outcome)
+    [incident] = outcome.incidents
+    assert list(incident["replacements"].values()) == [seen["status"]["rereading"]["worker"]]

@@ -75,6 +75,9 @@ class MigrationTargetReady(ResentEvent):
 
     `fits` is True if the copy finished within one step; otherwise the state is copied after the switch. The
     event is sent again if the final copy, for which the source pauses briefly, had a different result.
+
+    In transparent mode, a target that `is_behind` can take the rank, but is still catching up with its data. It
+    sends the event again when it has, or with the `failure` for which it cannot.
     """
 
     worker: int
@@ -82,6 +85,8 @@ class MigrationTargetReady(ResentEvent):
     bytes: int = 0
     seconds: float = 0.0
     fits: bool = True
+    is_behind: bool = False
+    failure: str = ""
 
 
 # ---- backfill jobs --------------------------------------------------------------------------------

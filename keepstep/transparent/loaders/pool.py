@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import queue
+import time
 import weakref
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -13,12 +15,21 @@ import torch
 from torch.utils.data._utils.worker import _ResumeIteration
 
 from keepstep import clock
+from keepstep.transparent import sandbox
 from keepstep.transparent.loaders import scope, shared_values
 from keepstep.transparent.loaders.origin import Origin, Rewind, rewound
 from keepstep.transparent.loaders.packing import pack, unpack
 from keepstep.transparent.loaders.processes import Processes
-from keepstep.transparent.loaders.progress import CaughtUp, Progress, Receipt, Repeating, StopRecording
-from keepstep.transparent.loaders.rereading import Meter, Rereading
+from keepstep.transparent.loaders.progress import (
+    CaughtUp,
+    Progress,
+    Receipt,
+    Repeating,
+    RepeatMore,
+    StopRecording,
+)
+from keepstep.transparent.loaders.read_ahead import SeenObjects
+from keepstep.transparent.loaders.rereading import Meter, Rereading, RereadingInterruptedError
 from keepstep.transparent.loaders.worker import roots_of
 from keepstep.transparent.snapshot import UncopyableError
 
@@ -67,10 +78,14 @@ class WorkerPool:
         self._pending: deque[tuple[int, bytes, bool]] = deque()
         self._origin: Origin | None = None
         self._rewind: Rewind = ((), (), "")
-        self._catching_up: set[int] = set()
+        self._catching_up: Counter[int] = Counter()  # by worker, its outstanding `CaughtUp`
         self._shared_checksums: list[int] = []
         self._doubt = self._unpackable = self._omission = ""
-        self._repeated: dict[int, int] = {}  # by worker, the messages since its restart
+        self._unrepeated = 0  # about how many messages the restarted workers have left
+        self._created_ns = time.monotonic_ns()  # tells this iterator's snapshots from those of others
+        self._is_ahead = False
+        self._shadow_root: str | None = None  # of the sandbox in which they read ahead
+        self._seen: SeenObjects | None = None  # by workers that read ahead
 
     # ---- the iterator's side ----
 
@@ -152,12 +167,12 @@ class WorkerPool:
         assert self.processes is not None
         header, data = self.processes.receive(timeout_s)
         if isinstance(header, Repeating):
-            self._repeated[header.worker] = header.messages
-            return
-        if not isinstance(header, CaughtUp):
+            self._unrepeated -= header.messages
+        elif isinstance(header, CaughtUp):
+            self._catching_up -= Counter([header.worker])
+        else:
             self._workers[header.worker].replies.append((header, data))
             return
-        self._catching_up.discard(header.worker)
         if header.doubt and not self._doubt:
             self._doubt = f"worker {header.worker}: {header.doubt}"
 
@@ -183,6 +198,7 @@ class WorkerPool:
             "workers": tuple((worker.arguments, worker.ended) for worker in self._workers),
             "pending": tuple(self._pending),
             "rewind": rewind,
+            "created": self._created_ns,
             "progress": tuple(worker.progress and worker.progress.state() for worker in self._workers),
         }
 
@@ -214,6 +230,7 @@ class WorkerPool:
             for (arguments, ended), progress in zip(state["workers"], state["progress"], strict=True)
         ]
         self._pending, self._rewind = deque(state["pending"]), state["rewind"]
+        self._created_ns = state.get("created", self._created_ns)  # releases up to 0.6.0 have stored none
 
     def suspend(self) -> None:
         """Stop the workers. They are restarted if the iterator is used again."""
@@ -239,12 +256,13 @@ class WorkerPool:
         return f"{self._name()} may not continue exactly: {doubt}" if doubt else None
 
     def _await_workers(self) -> None:
-        logs = {number: worker.progress for number, worker in enumerate(self._workers) if worker.progress}
-        totals = {number: logs[number].message_count() for number in self._catching_up & logs.keys()}
-        limit_s = CATCH_UP_S + CATCH_UP_FACTOR * max((log.work_s for log in logs.values()), default=0.0)
+        work_s = max((worker.progress.work_s for worker in self._workers if worker.progress), default=0.0)
+        limit_s = CATCH_UP_S + CATCH_UP_FACTOR * work_s
         deadline_s = clock.running_s() + limit_s
-        with Meter(self._name(), sum(totals.values())) as meter:
-            while self._catching_up and self.processes is not None:
+        total = self._unrepeated
+        # Interrupted workers read on by themselves.
+        with contextlib.suppress(RereadingInterruptedError), Meter(self._name(), total) as meter:
+            while self._catching_up and self.processes is not None and not (self._is_ahead and self._doubt):
                 try:
                     self._collect(POLL_S)
                 except queue.Empty:
@@ -254,8 +272,9 @@ class WorkerPool:
                         break
                 else:
                     deadline_s = clock.running_s() + limit_s
-                    self._repeated |= {number: totals[number] for number in totals.keys() - self._catching_up}
-                    meter.show(sum(self._repeated.values()))
+                if not self._catching_up:
+                    self._unrepeated = 0
+                meter.show(total - self._unrepeated)
 
     def _wake(self) -> Processes:
         if self.processes is not None:
@@ -263,18 +282,71 @@ class WorkerPool:
         processes = self._create_processes()
         assert self._loop is not None
         with rewound(self._rewind):
-            self._origin = Origin(roots_of(self._workers[0].arguments), self._rewind[2])
-            self._shared_checksums = self._origin.shared_checksums()
+            self._take_origin()
+            if self._is_ahead:
+                self._seen = SeenObjects(roots_of(self._workers[0].arguments))
             for number, worker in enumerate(self._workers):
                 if worker.progress is not None:
                     processes.start(number, self._loop, worker.arguments, worker.progress)
         processes.watch()
-        self._catching_up = set(processes.workers)
-        self._repeated = {}
+        self._catching_up = Counter(processes.workers.keys())
+        self._unrepeated = sum(worker.progress.message_count() for worker in self._workers if worker.progress)
+        self._send_pending(processes)
+        return processes
+
+    def _take_origin(self) -> None:
+        self._origin = Origin(roots_of(self._workers[0].arguments), self._rewind[2])
+        self._shared_checksums = self._origin.shared_checksums()
+
+    def _send_pending(self, processes: Processes) -> None:
         for number, message, _ in self._pending:
             if number in processes.requests:
                 processes.requests[number].put(unpack(message))
-        return processes
+
+    # ---- reading ahead: see `ReadsAhead` ----
+
+    def copy_to_read_ahead(self) -> WorkerPool:
+        copy = WorkerPool()
+        copy.restore(self.capture())
+        copy._pending.clear()
+        copy._is_ahead = True
+        copy._shadow_root = sandbox.shadow_root()
+        return copy
+
+    def continue_from(self, earlier: WorkerPool) -> bool:
+        processes = earlier.processes
+        if earlier._created_ns != self._created_ns or processes is None or earlier._seen is None:
+            return False
+        missing = {}
+        for number in processes.workers:
+            progress = self._workers[number].progress
+            reached = earlier._workers[number].progress
+            if progress is None or reached is None or (entries := progress.entries_after(reached)) is None:
+                return False
+            missing[number] = entries
+        with rewound(self._rewind):
+            if not earlier._seen.has_memory_of(SeenObjects(roots_of(self._workers[0].arguments))):
+                return False
+            self._take_origin()
+        self.processes = processes
+        earlier.processes = None
+        running.add(self)
+        self._seen = earlier._seen if self._is_ahead else None
+        self._catching_up = earlier._catching_up + Counter(missing.keys())
+        self._unrepeated = earlier._unrepeated + sum(map(len, missing.values()))
+        for number, entries in missing.items():
+            processes.requests[number].put(
+                RepeatMore(entries, None if self._is_ahead else earlier._shadow_root)
+            )
+        self._send_pending(processes)
+        return True
+
+    def hold(self) -> None:
+        running.discard(self)
+
+    def start_over(self) -> None:
+        self.suspend()
+        self._doubt = ""
 
     def _create_processes(self) -> Processes:
         self.processes = Processes(torch.multiprocessing.get_context(self._start_method), self._pin_device)

@@ -57,10 +57,22 @@ class StopRecording:
 
 
 class Repeating(NamedTuple):
-    """A restarted worker's report of how many messages it has repeated so far."""
+    """A restarted worker's report of the messages that it has repeated since its last one."""
 
     worker: int
     messages: int
+    doubt: str
+
+
+class RepeatMore(NamedTuple):
+    """Tells a worker that has read ahead to repeat further entries. It answers with another `CaughtUp`.
+
+    Attributes:
+        left_shadow_root: That of the sandbox in which the worker was started, if the rank has left it.
+    """
+
+    entries: list[Entry]
+    left_shadow_root: str | None
 
 
 class CaughtUp(NamedTuple):
@@ -153,6 +165,16 @@ class Progress:
                 yield from unpack(zlib.decompress(chunk))[max(start, 0) :]
             start -= CHUNK_ENTRIES
         yield from self._tail[max(start, 0) :]
+
+    def entries_after(self, earlier: Progress) -> list[Entry] | None:
+        """Return what a worker must repeat to get here from `earlier`, or None if these entries do not reach there."""
+        count = earlier.entry_count
+        if (self.opening, self.checkpoint) != (earlier.opening, earlier.checkpoint):
+            return None
+        # Equal checkpoints may be of different moments, which the last common entry reveals.
+        last = list(earlier.entries(max(count - 1, 0)))
+        entries = list(self.entries(max(count - 1, 0)))
+        return entries[len(last) :] if entries[: len(last)] == last else None
 
     def message_count(self) -> int:
         """Return how many messages a new worker repeats."""

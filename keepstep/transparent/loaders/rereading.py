@@ -8,13 +8,15 @@ Threads: only the training thread of a process that has called `report_to` repor
 
 from __future__ import annotations
 
+import contextlib
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from keepstep.core.events import Event, RereadingEstimated, RereadingProgressed
+from keepstep.errors import KeepstepError
 
 MIN_REPORTED_S = 2.0
 REPORTED_CHANGE = 0.1  # of the last reported estimate
@@ -23,6 +25,7 @@ MIN_PAUSE_S = 1.0
 ESTIMATES_PER_S = 20
 PROGRESS_REPORTS_PER_S = 200
 MAX_REASON_CHARS = 500
+FINISHED_WITHIN_S = 10.0  # a reading that is this close to its end is not interrupted
 
 
 class Rereading(NamedTuple):
@@ -73,6 +76,7 @@ class _Reporter:
 
 
 _reporter: _Reporter | None = None
+_interruption: tuple[int, Callable[[], bool]] | None = None  # with the process that it applies to
 _estimates: dict[int, Rereading] = {}  # of the last capture, by the source's address
 
 
@@ -146,6 +150,21 @@ def _report_estimate(reporter: _Reporter, estimate: Rereading) -> None:
 # ---- progress ------------------------------------------------------------------------------------
 
 
+class RereadingInterruptedError(KeepstepError):
+    """The job needs the process that is reading ahead."""
+
+
+@contextlib.contextmanager
+def interrupted_if(condition: Callable[[], bool]) -> Iterator[None]:
+    """Let `Meter.show` raise RereadingInterruptedError within this block, once `condition` holds."""
+    global _interruption
+    _interruption = (os.getpid(), condition)
+    try:
+        yield
+    finally:
+        _interruption = None
+
+
 class Meter:
     """Reports one source's way to its position, as a context. Within another meter, it reports nothing.
 
@@ -176,6 +195,11 @@ class Meter:
             self.done = done
             if self._reporter is not None and time.monotonic() >= self._next_report_s:
                 self._report(self._reporter)
+        if _interruption is not None:
+            pid, condition = _interruption
+            left_s = (time.monotonic() - self._started_s) * (self._total - done) / max(done, 1)
+            if left_s > FINISHED_WITHIN_S and condition() and pid == os.getpid():
+                raise RereadingInterruptedError("the job needs this worker")
 
     def __exit__(self, *exception: object) -> None:
         if self._reporter is not None:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import multiprocessing
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from keepstep.transparent.loaders import rereading
+from keepstep.transparent.loaders import read_ahead, rereading
 from keepstep.transparent.loaders.handles import Handle
 from keepstep.transparent.loaders.pool import WorkerPool, running
+from keepstep.transparent.loaders.read_ahead import ReadsAhead
 from keepstep.transparent.loaders.rereading import Rereading
 from keepstep.transparent.snapshot import SnapshotRule
 from keepstep.worker.process.output import print_own
@@ -88,6 +90,7 @@ class ContextRule(LoaderRule):
 def before_restore() -> None:
     """Stop the loader workers of this process. Call before each restore."""
     _restored.clear()
+    read_ahead.restored_readers.clear()
     rereading.forget_estimates()
     for pool in list(running):
         pool.suspend()
@@ -99,16 +102,70 @@ def after_restore() -> str | None:
     Call after the final restore, once the tensors have arrived and before the script continues. Waits until the
     workers have repeated their last batches, because the script may then change memory that it shares with them.
     """
+    try:
+        doubt = _start(_take_restored())
+    except Exception as error:  # the script gets the error too, if it still uses that loader
+        doubt = f"a loader or streaming dataset could not be restarted ({error!r})"
+    read_ahead.discard_held()
+    read_ahead.restored_readers.clear()
+    if doubt:
+        print_own(f"keepstep: warning: {doubt}")
+    return doubt
+
+
+def read_ahead_of_switch(is_needed: Callable[[], bool]) -> str | None:
+    """Move copies of the restored sources to their position, and hold them for the next restore.
+
+    Call in a migration's target, after a restore that is not final.
+
+    Args:
+        is_needed: Returns whether the job waits for this process. A long reading then ends early.
+
+    Returns:
+        Why nothing is held, or None.
+    """
+    restored = _take_restored()
+    copies = [source.copy_to_read_ahead() for source in restored if isinstance(source, ReadsAhead)]
+    try:
+        with rereading.interrupted_if(is_needed):
+            doubt = _start(copies)
+        read_ahead.discard_held()
+        for source in copies:
+            source.hold()
+        for source in (*copies, *read_ahead.restored_readers):
+            read_ahead.hold(source)
+    except Exception as error:
+        doubt = f"a loader or streaming dataset could not be restarted ({error!r})"
+    if doubt:
+        read_ahead.discard_held()
+        for source in copies:
+            source.start_over()
+    return doubt
+
+
+def _take_restored() -> list[DataSource]:
     # Workers first, so that they catch up while the streams are read.
     sources = [source for source in _restored if not source.finished]
     sources.sort(key=lambda source: not isinstance(source, WorkerPool))
     _restored.clear()
-    try:
-        for source in sources:
+    return sources
+
+
+def _start(sources: Sequence[DataSource]) -> str | None:
+    """Bring the sources to their position, and return why they may differ from the rank's, or None."""
+    continued = []
+    for source in sources:
+        if isinstance(source, ReadsAhead) and read_ahead.continue_held(source):
+            continued.append(source)
+        else:
             source.resume()
-        doubt = "; ".join(filter(None, [source.catch_up() for source in sources]))
-    except Exception as error:  # the script gets the error too, if it still uses that loader
-        doubt = f"a loader or streaming dataset could not be restarted ({error!r})"
-    if doubt:
-        print_own(f"keepstep: warning: {doubt}")
-    return doubt or None
+    doubts = []
+    for source in sources:
+        doubt = source.catch_up()
+        # A head start must never cost exactness.
+        if doubt and source in continued and isinstance(source, ReadsAhead):
+            source.start_over()
+            source.resume()
+            doubt = source.catch_up()
+        doubts.append(doubt)
+    return "; ".join(filter(None, doubts)) or None

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import inspect
+import queue
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from torch._utils import ExceptionWrapper
 from torch.utils.data import IterableDataset, get_worker_info
 from torch.utils.data._utils.worker import _IterableDatasetStopIteration, _ResumeIteration
 
+from keepstep.transparent import sandbox
 from keepstep.transparent.loaders import scope, shared_values
 from keepstep.transparent.loaders.checkpoints import Checkpoints, LoaderCheckpoint
 from keepstep.transparent.loaders.checksums import batch_checksum
@@ -21,9 +23,11 @@ from keepstep.transparent.loaders.packing import unpack
 from keepstep.transparent.loaders.progress import (
     UNCHECKED,
     CaughtUp,
+    Entry,
     Progress,
     Receipt,
     Repeating,
+    RepeatMore,
     SeededRequest,
     StopRecording,
 )
@@ -125,6 +129,11 @@ class _Channel:
                 self._results.put((CaughtUp(self._number, self._doubt), None))
         if message is None:
             message = self._requests.get(timeout=timeout)
+            if isinstance(message, RepeatMore):
+                if message.left_shadow_root is not None:
+                    sandbox.reopen_real_files(message.left_shadow_root)
+                self._repeated = self._counted(self._repeat_entries(message.entries))
+                raise queue.Empty  # the loop asks again
             if isinstance(message, StopRecording):
                 self._is_recording = False
                 self._checkpoints = None
@@ -214,18 +223,24 @@ class _Channel:
                 self._doubt = self._checkpoints.load(progress.checkpoint, self._loop) or ""
             except Exception as error:
                 self._doubt = f"its checkpoint could not be loaded ({error!r})"
-        for message, checksum in progress.entries(skipped or 0):
+        yield from self._repeat_entries(progress.entries(skipped or 0))
+
+    def _repeat_entries(self, entries: Iterable[Entry]) -> Iterator[Any]:
+        for message, checksum in entries:
             yield unpack(message)
             self._compare(checksum)
 
     def _counted(self, messages: Iterator[Any]) -> Iterator[Any]:
         """Yield the messages, and tell the rank now and then how many have been handled."""
         next_report_s = time.monotonic() + REPORT_PAUSE_S
-        for count, message in enumerate(messages, start=1):
+        count = 0
+        for message in messages:
             yield message
+            count += 1
             if time.monotonic() >= next_report_s:
                 next_report_s = time.monotonic() + REPORT_PAUSE_S
-                self._results.put((Repeating(self._number, count), None))
+                self._results.put((Repeating(self._number, count, self._doubt), None))
+                count = 0
 
     def _load_copy(self, progress: Progress, copy: list[Buffer]) -> int | None:
         """Return how many entries the copy has made unnecessary, or None if it was not loaded."""

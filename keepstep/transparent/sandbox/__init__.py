@@ -5,12 +5,14 @@ See README.md.
 Tests: `tests/unit/transparent/sandbox/` and `tests/transparent/test_files.py`.
 """
 
+from keepstep.transparent.sandbox.handover import reopen_real_files
 from keepstep.transparent.sandbox.lifecycle import (
     active,
     before_leaving,
     changed_inputs,
     enter,
     fetch_history,
+    files_lost_by_leaving,
     has_dropped,
     input_differences,
     is_damaged,
@@ -27,6 +29,7 @@ from keepstep.transparent.sandbox.lifecycle import (
     resumed_history,
     reveal,
     scratch_directory,
+    shadow_root,
     start_outside,
     stop_recording,
     wake,
@@ -39,6 +42,7 @@ __all__ = [
     "changed_inputs",
     "enter",
     "fetch_history",
+    "files_lost_by_leaving",
     "has_dropped",
     "input_differences",
     "is_damaged",
@@ -52,9 +56,11 @@ __all__ = [
     "record_first_commit",
     "record_inputs",
     "record_start",
+    "reopen_real_files",
     "resumed_history",
     "reveal",
     "scratch_directory",
+    "shadow_root",
     "start_outside",
     "stop_recording",
     "wake",

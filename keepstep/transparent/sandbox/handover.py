@@ -140,6 +140,23 @@ def real_files_being_written(view: View) -> set[str]:
     return written
 
 
+def reopen_real_files(shadow_root: str) -> None:
+    """In a child, after its parent has left: point the descriptors that write to the tree at the real files."""
+    for descriptor in map(int, posix.listdir("/proc/self/fd")):
+        with contextlib.suppress(
+            OSError
+        ):  # it is closed, or its file has a name that is unique to this process
+            location = posix.readlink(f"/proc/self/fd/{descriptor}").removesuffix(" (deleted)")
+            flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
+            if not flags & os.O_ACCMODE or not location.startswith(f"{shadow_root}/"):
+                continue
+            found = os.fstat(descriptor)
+            # It no longer shares its position with the parent's descriptor, and must not overwrite the parent's lines.
+            if os.lseek(descriptor, 0, os.SEEK_CUR) >= found.st_size:
+                fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_APPEND)
+            _reopen(descriptor, location.removeprefix(shadow_root), found, create=False)
+
+
 def _reopen(descriptor: int, path: str, found: os.stat_result, *, create: bool) -> None:
     if not os.path.samestat(found, os.fstat(descriptor)):
         return

@@ -307,6 +307,16 @@ def leave() -> list[str]:
     return warnings
 
 
+def shadow_root() -> str | None:
+    """Return the argument of `reopen_real_files` for this process's children, or None outside the sandbox."""
+    return None if _current is None else _current.view.shadow.root
+
+
+def files_lost_by_leaving() -> set[str]:
+    """Return the files that exist only in the sandbox."""
+    return set() if _current is None else set(_current.view.shadow.private_files())
+
+
 def record_inputs() -> None:
     """In a rank that starts or resumes the job, record what the script reads. Call it before its first line."""
     started_ns = file_clock.start_time_ns() if _current is None else _current.view.hiding.history.started_ns

@@ -1,15 +1,18 @@
 """Planned migration in transparent mode: a recovery that begins at a commit point, while the source is alive.
 
-The target warms up like any replacement while training continues. Once it is ready, the source signals the planned
-generation in a commit barrier, and all ranks switch after that update. The source stops there and serves its tensors.
-The target restores the snapshot of that commit point, so every segment runs exactly once.
+The target warms up like any replacement while training continues, and catches up with the data (`catch_up.py`).
+Once it is ready, the source signals the planned generation in a commit barrier, and all ranks switch after that update.
+The source stops there and serves its tensors. The target restores the snapshot of that commit point, so every segment
+runs exactly once.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any
 
+from keepstep import clock
 from keepstep.core.actions import Announce, Prepare, Release, ServeMigration
 from keepstep.core.events import MigrationSourceReady, MigrationSourceStopped, MigrationTargetReady
 from keepstep.core.types import Generation
@@ -18,6 +21,7 @@ from keepstep.core.worker.takeover import after_assignment
 from keepstep.transparent.external import takeovers
 from keepstep.transparent.sandbox import early_warm_up
 from keepstep.transparent.session import TransparentSession
+from keepstep.transparent.takeover.catch_up import DataCatchUp
 from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.process import priority
 from keepstep.worker.session.recovery.recovery_steps import all_sources_ready
@@ -137,19 +141,38 @@ class TransparentMigrationTarget:
         if restart := after_assignment(assigned_rank=rank, warmed_up_rank=self._rank):
             self._session.terminate(restart.reason, status=restart.exit_status)
 
-    def await_switch(self) -> None:
-        """Report that the warm-up is done, and return when there is a generation to join.
+    def await_switch(self, catch_up: DataCatchUp) -> None:
+        """Report that the warm-up is done, catch up with the rank's data, and return when there is a generation to join.
 
         The controller ends this wait if the migration is canceled, and so does the orphan timeout.
         """
-        session, answered = self._session, None
+        session = self._session
         session.segment.enter(Phase.WAITING)
-        with session.lock:
-            while session.announced is None:
+        reported: tuple[Prepare, bool] | None = None
+        while True:
+            with session.lock:
+                if session.announced is not None:
+                    self._check_assignment(session.announced)
+                    return
                 if session.released:
                     session.terminate("the job has finished", status=0)
-                if session.prepare is not answered:  # each recovery restarts the migration
-                    answered = session.prepare
-                    session.link.send(MigrationTargetReady(worker=session.worker, rank=self._rank))
-                session.lock.wait()
-            self._check_assignment(session.announced)
+                prepare = session.prepare
+                assert prepare is not None
+                # An early warm-up gets its rank as soon as it is ready, so it would gain nothing.
+                due_s = math.inf if prepare.is_early else catch_up.due_s
+                is_behind = catch_up.is_behind and not prepare.is_early
+                # Each recovery restarts the migration, with an equal `Prepare`.
+                if reported is None or reported[0] is not prepare or reported[1] != is_behind:
+                    reported = (prepare, is_behind)
+                    session.link.send(
+                        MigrationTargetReady(
+                            worker=session.worker,
+                            rank=self._rank,
+                            is_behind=is_behind,
+                            failure=catch_up.failure,
+                        )
+                    )
+                if (wait_s := due_s - clock.running_s()) > 0:
+                    session.lock.wait(None if wait_s == math.inf else wait_s)
+                    continue
+            catch_up.advance()

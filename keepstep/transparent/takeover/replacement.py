@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 from keepstep.core.events import RestoreFailed
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import CopyCompleted, CopyStarted, RebuildState, ReceiveState
+from keepstep.errors import KeepstepError
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.transparent import sandbox
 from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
@@ -26,6 +27,7 @@ from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.inputs.differences import after_warm_up
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.session import TransparentSession
+from keepstep.transparent.takeover.catch_up import DataCatchUp
 from keepstep.transparent.takeover.migration import TransparentMigrationTarget
 from keepstep.transparent.takeover.recovery import RecoveryThread
 from keepstep.transparent.takeover.sequence import StateSource, leave_sandbox
@@ -97,7 +99,7 @@ class Replacement(StateSource):
             if not warm_up.is_within_one_step(self.record):
                 return
             if self._migration is not None:
-                self._migration.await_switch()
+                self._await_switch(self._migration, point, warm_up)
             self._recovery.start()
             session.groups.set_state(aborted=True)
             session.join()
@@ -105,10 +107,38 @@ class Replacement(StateSource):
         assert self._planned is not None
         self.record = self._planned.record
 
+    def _await_switch(
+        self, migration: TransparentMigrationTarget, point: CommitPoint, warm_up: WarmUp
+    ) -> None:
+        try:
+            migration.await_switch(
+                DataCatchUp(self._session, point, warm_up, self.record, self._fetch_newest)
+            )
+        except RestoreError as error:
+            self._session.exit_if_storage_failed(error)
+            # If the source has died meanwhile, a worker that restores only once may still succeed.
+            self.fail(str(error), retry=True)
+
+    def _fetch_newest(self) -> CommitRecord | None:
+        """Return the record of a migration's source, which is still training, or None if it was not to be had."""
+        try:
+            answer = fetch_newest_record(self._session, self._rank)
+        except (OSError, KeepstepError):
+            return None
+        if answer.data is None:
+            return None
+        record = self._codec.decode(answer.data)
+        self._load_history(record)
+        return record
+
+    def _load_history(self, record: CommitRecord) -> None:
+        if record.route.files != self._loaded_history:  # a migration's source has gone on importing
+            self._loaded_history = record.route.files
+            sandbox.load_history(self._loaded_history)
+
     def end_warm_up(self) -> None:
         route = self.record.route
-        if route.files != self._loaded_history:  # a migration's source has gone on importing
-            sandbox.load_history(route.files)
+        self._load_history(self.record)
         if other_inputs := sandbox.input_differences(self._rank, route.held_files).reported:
             self.mark_inexact(list_reasons(other_inputs, MAX_LISTED))
         journal = SegmentJournal.decode(self.record.journal)

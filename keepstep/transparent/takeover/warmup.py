@@ -70,6 +70,15 @@ class WarmUp:
         self._obstacles = None
         return Restored(inputs, inexact_reason=inexact_reason)
 
+    def restore_in_place(self, point: CommitPoint, state: CommitState) -> None:
+        """Take on `state` like a waypoint, but stay at this commit point. Call `capture_again` before the next restore."""
+        sandbox.reveal()
+        self.restore(point, state, final=False)
+
+    def capture_again(self, point: CommitPoint) -> None:
+        self._obstacles = None
+        self._script.capture(point, self._step)
+
     def is_within_one_step(self, record: CommitRecord) -> bool:
         """Return whether `record`, or the commit point before it, can be restored here."""
         if not self.obstacles(record.state):

@@ -3,6 +3,7 @@
 Each writes a line to the standard error when it prepares certain samples, which shows what is read again.
 """
 
+import importlib
 import os
 import random
 import sys
@@ -23,6 +24,7 @@ LATE_STEP = 90
 # A busy machine makes saves look expensive, and this job is too short for their usual pauses.
 if (copies := sys.modules.get("keepstep.transparent.loaders.copies")) is not None:
     copies.STALL_SHARE = copies.BACKGROUND_SHARE = 1.0
+    importlib.import_module("keepstep.transparent.takeover.catch_up").MIN_REREADING_S = 0.0
 
 
 def prepare(source, number):

@@ -313,6 +313,7 @@ def source_ready(state: JobState, event: MigrationSourceReady) -> None:
         ) and move.stage is MigrationStage.LENDING:
             move.stage, move.address, move.prepared = MigrationStage.PREPARING, event.address, event.target
             move.waits = ""
+            move.is_target_behind = False
             state.actions.append(
                 Prepare(worker=event.target, rank=move.rank, source=move.source, address=event.address)
             )
@@ -342,7 +343,17 @@ def target_ready(state: JobState, event: MigrationTargetReady, now_s: float) -> 
             if one["rank"] == rank:
                 one.update(copied_bytes=event.bytes, copy_s=event.seconds, fits=event.fits)
         return
+    move.is_target_behind = event.is_behind
+    if event.is_behind:
+        _report_wait(state, move, f"worker {event.worker} to catch up with the rank's data", is_blocked=False)
+        return
+    if event.failure:
+        state.log(
+            f"rank {move.rank} will read its data after the switch, while the ranks wait: {event.failure}",
+            "warning",
+        )
     move.stage, move.ready_s = MigrationStage.READY, now_s
+    move.waits = ""
     how = "" if event.fits else "; the copy takes longer than a step, so the source will pause briefly for it"
     copied = "" if state.transparent else f" ({event.bytes / 1e6:.1f} MB in {event.seconds:.2f} s)"
     state.log(
@@ -516,6 +527,11 @@ def _advance_migration(state: JobState, rank: int, move: Migration, now_s: float
         state.actions.append(ServeMigration(worker=move.source, target=target.number))
     if move.stage is MigrationStage.LENDING and state.transparent:
         _report_missing_snapshot(state, move)
+    # The source may hold the only copy of its state, which must leave before its node does.
+    is_leaving = state.members.workers[move.source].node in state.moves.leaving
+    if move.stage is MigrationStage.PREPARING and move.is_target_behind and is_leaving:
+        state.log(f"rank {rank} switches before its target has caught up, because its node is shutting down")
+        target_ready(state, MigrationTargetReady(worker=target.number, rank=rank), now_s)
 
 
 def _report_missing_snapshot(state: JobState, move: Migration) -> None:

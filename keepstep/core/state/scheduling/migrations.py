@@ -48,6 +48,7 @@ class Migration:
     copied_bytes: int = 0
     copy_s: float = 0.0
     fits: bool = True
+    is_target_behind: bool = False  # it has warmed up, and is catching up with the rank's data
 
     @property
     def is_manual(self) -> bool:

@@ -16,7 +16,7 @@ import time
 import zlib
 from collections.abc import Callable, Iterator
 from types import ModuleType, SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 from keepstep.patching.declarations import require_attributes
 from keepstep.patching.patches import Patches
@@ -27,6 +27,7 @@ from keepstep.transparent.loaders.copies import LOAD_FAILED, CopyPoint, CopySche
 from keepstep.transparent.loaders.detaching import WorkerStateError
 from keepstep.transparent.loaders.origin import Origin, Rewind, rewound
 from keepstep.transparent.loaders.packing import pack, unpack
+from keepstep.transparent.loaders.read_ahead import SeenObjects
 from keepstep.transparent.loaders.rereading import Meter, Pace, Rereading
 from keepstep.transparent.loaders.rules import SourceRule
 from keepstep.transparent.snapshot import register_rule
@@ -41,6 +42,17 @@ _GENERATOR_STAGE = "ExamplesIterable"  # `state_dict` leads to the start of its 
 Mark = tuple[int, int, bytes]
 
 _originals: dict[str, Callable[..., Iterator[Any]]] = {}
+
+
+class _HeldState(NamedTuple):
+    """What a stream that has read ahead needs back after the next restore.
+
+    Attributes:
+        positions: The library's objects with their `_state_dict`, which the generators keep up to date.
+    """
+
+    seen: SeenObjects
+    positions: list[tuple[Any, Any]]
 
 
 def install(module: ModuleType, patches: Patches) -> None:
@@ -82,6 +94,8 @@ class Stream:
         self._obstacle = ""
         self._saved_count = 0
         self._thread = 0  # that has taken the last example
+        self._created_ns = time.monotonic_ns()  # tells this iteration's snapshots from those of others
+        self._held: _HeldState | None = None
 
     @staticmethod
     def rebuilt_among(objects: list[Any]) -> set[int]:
@@ -168,6 +182,7 @@ class Stream:
             "source": (self._dataset, self._call, self._start, self._is_marked),
             "position": (self._count, self._checksum),
             "rewind": rewind,
+            "created": self._created_ns,
             "progress": self._marks,
         }
 
@@ -197,6 +212,7 @@ class Stream:
         self._needs_copy = "copy" in state or not self._is_marked
         self._iterator = state.get("iterator")
         self._copy = LatestCopy(state.get("copy"))
+        self._created_ns = state.get("created", self._created_ns)  # releases up to 0.6.0 have stored none
 
     def resume(self) -> None:
         """After a restore, move a new iteration to the recorded position."""
@@ -240,16 +256,7 @@ class Stream:
             with contextlib.ExitStack() as undo:
                 if (position := self._reopen(start, undo)) is None:
                     return False
-                assert self._iterator is not None
-                count, checksum = position
-                started_s = time.monotonic()
-                with Meter(_NAME, self._count - count) as meter:
-                    for done in range(1, self._count - count + 1):
-                        checksum = _extended(checksum, next(self._iterator))
-                        meter.show(done)
-                        if start is None and done == 1:
-                            self._prepare_copies()
-                self._pace.add(started_s, self._count - count)
+                checksum = self._read_on(*position, prepares_copies=start is None)
         except StopIteration:
             return False
         finally:
@@ -309,6 +316,76 @@ class Stream:
             self._iterator = loop["fetcher"].dataset_iter
         return True
 
+    def _read_on(self, count: int, checksum: int | None, *, prepares_copies: bool = False) -> int | None:
+        """Read from `count` up to the position, and return the extended checksum."""
+        assert self._iterator is not None
+        started_s = time.monotonic()
+        with Meter(_NAME, self._count - count) as meter:
+            for done in range(1, self._count - count + 1):
+                checksum = _extended(checksum, next(self._iterator))
+                meter.show(done)
+                if prepares_copies and done == 1:
+                    self._prepare_copies()
+        self._pace.add(started_s, self._count - count)
+        return checksum
+
+    # ---- reading ahead: see `ReadsAhead` ----
+
+    def copy_to_read_ahead(self) -> Stream:
+        copy = Stream()
+        copy.restore(self.capture())
+        return copy
+
+    def continue_from(self, earlier: Stream) -> bool:
+        held = earlier._held
+        is_same = earlier._created_ns == self._created_ns and earlier._dataset is self._dataset
+        if held is None or not is_same or earlier._count > self._count:
+            return False
+        seen = SeenObjects({"dataset": self._dataset}, _is_position)
+        if not held.seen.has_memory_of(seen) or (back := held.seen.rewind_from(seen)) is None:
+            return False
+        with rewound(self._rewind):
+            self._origin = self._take_origin(self._rewind[2])
+        for owner, position in held.positions:
+            owner._state_dict = position
+        self._iterator = earlier._iterator
+        self._pace = earlier._pace
+        self._checkpoints = earlier._checkpoints
+        if self._checkpoints is not None:
+            keeper.own_loaders.add(self)
+        earlier._iterator = None
+        generators = [(rng, cells.read(rng, "")) for rng in cells.global_generators().values()]
+        checksum = None
+        try:
+            with rewound(back), contextlib.suppress(Exception):  # `resume` then meets the error too
+                checksum = self._read_on(earlier._count, earlier._checksum)
+            if checksum != self._checksum or any(cells.read(rng, "") != state for rng, state in generators):
+                self._doubt = "it did not continue from an earlier position"
+        finally:
+            for rng, state in generators:
+                cells.write(rng, "", state)
+        return True
+
+    def start_over(self) -> None:
+        iterator, self._iterator = self._iterator, None
+        self._doubt = ""
+        self._checkpoints = None
+        if iterator is not None:
+            # The clean-up of the script's generators is no part of the job's history.
+            before = self._take_origin()
+            with contextlib.suppress(Exception):
+                _close(iterator)
+            for target, name, contents in before.rewind()[0]:
+                cells.write(target, name, contents)
+
+    def hold(self) -> None:
+        if self._iterator is not None:
+            seen = SeenObjects({"dataset": self._dataset}, _is_position)
+            owners = [
+                obj for obj in seen.objects.values() if _is_librarys(obj) and hasattr(obj, "_state_dict")
+            ]
+            self._held = _HeldState(seen, [(owner, owner._state_dict) for owner in owners])
+
     def _open(self) -> Iterator[Any]:
         name, args, kwargs = self._call
         return _originals[name](self._dataset, *args, **kwargs)
@@ -319,8 +396,11 @@ class Stream:
 
 def _is_position(cell: cells.Cell) -> bool:
     """Whether a cell belongs to the library, whose record of the position the new iteration rebuilds."""
-    owner = type(cell.target).__module__.partition(".")[0]
-    return owner == "datasets" or "_state_dict" in cell.path or "hffs_cache" in cell.path
+    return _is_librarys(cell.target) or "_state_dict" in cell.path or "hffs_cache" in cell.path
+
+
+def _is_librarys(obj: object) -> bool:
+    return type(obj).__module__.partition(".")[0] == "datasets"
 
 
 def _as_loop(iterator: Any) -> dict[str, Any]:

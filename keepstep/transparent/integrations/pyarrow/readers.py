@@ -17,7 +17,7 @@ from types import ModuleType
 from typing import Any
 
 from keepstep.patching.patches import Patches
-from keepstep.transparent.loaders import rereading, scope
+from keepstep.transparent.loaders import read_ahead, rereading, scope
 from keepstep.transparent.loaders.rereading import Meter, Pace, Rereading
 from keepstep.transparent.loaders.rules import LoaderRule
 from keepstep.transparent.snapshot.modules import load, type_name
@@ -127,16 +127,40 @@ class ArrowBatches:
         rows = self._rows
         if name == _TABLE_ITER and rows:
             source, rows = source.table.slice(rows), 0
-        iterator = _originals[name](source, *args, **kwargs)
+        self._skip(_originals[name](source, *args, **kwargs), rows)
+
+    def _skip(self, iterator: Any, rows: int) -> None:
+        """Read the rows that `iterator` lacks of the position, and continue with it."""
         started_s = time.monotonic()
+        done = 0
         with Meter(_PARQUET_NAME, rows) as meter:
-            while rows > 0 and (batch := next(iterator, None)) is not None:
-                rows -= len(batch)
-                meter.show(self._rows - rows)
-        self._pace.add(started_s, self._rows)
-        if rows:
+            while done < rows and (batch := next(iterator, None)) is not None:
+                done += len(batch)
+                meter.show(done)
+        if done != rows:
             raise OSError(f"a Parquet file has changed: none of its batches ends at row {self._rows}")
+        self._pace.add(started_s, rows)
         self._iterator = iterator
+
+    def continue_from(self, earlier: ArrowBatches) -> bool:
+        """See `HeldSource`. A file object would be restored anew beneath the reader, so the file must be a path."""
+        if earlier._iterator is None or earlier._rows > self._rows or (own := self._path_call()) is None:
+            return False
+        if own != earlier._path_call():
+            return False
+        iterator, earlier._iterator = earlier._iterator, None
+        self._pace = earlier._pace
+        self._skip(iterator, self._rows - earlier._rows)
+        return True
+
+    def start_over(self) -> None:
+        self._iterator = None
+
+    def _path_call(self) -> str | None:
+        name, file, args, kwargs = self._call
+        opening = None if name == _TABLE_ITER else vars(file).get(_CALL)
+        is_path = opening is not None and isinstance(opening[0], str | os.PathLike)
+        return repr((opening, args, kwargs)) if is_path else None
 
 
 class _Iterations(LoaderRule):
@@ -155,7 +179,9 @@ class _Iterations(LoaderRule):
     def restore(self, obj: ArrowBatches, state: Any) -> None:
         obj._call, obj._rows = state
         if obj._call is not None and not getattr(obj._call[1], "closed", False):
-            obj.resume()
+            if not read_ahead.continue_held(obj):
+                obj.resume()
+            read_ahead.restored_readers.append(obj)
 
 
 class _Readers(LoaderRule):

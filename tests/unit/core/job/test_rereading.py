@@ -4,11 +4,20 @@ import pytest
 
 from keepstep.client.views.status import risk_lines, summary_lines
 from keepstep.core.actions import Log
-from keepstep.core.events import RereadingEstimated, RereadingProgressed, WorkerSuspected
+from keepstep.core.events import (
+    LeaveAnnounced,
+    MigrationTargetReady,
+    ModeChosen,
+    RereadingEstimated,
+    RereadingProgressed,
+    WorkerSuspected,
+)
 from keepstep.core.job.status import snapshot
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.status import live_status
+from tests.unit.core.cluster import cluster
 from tests.unit.core.harness import of, report_plan
+from tests.unit.core.job.scheduling.test_migration import prepare, transparent_job
 from tests.unit.core.job.suspicions.test_timeouts import TIMEOUT_S, time_out
 from tests.unit.core.transparent_job import in_setup, kill_rank, killed, replace_killed, with_shards
 
@@ -187,3 +196,51 @@ def test_resume_that_advances_outlasts_the_limit_of_required_protection():
         progress(job, 0, done)
         job.advance_time(SETUP_S - 10)
     assert job.machine.state.lifecycle.over is None
+
+
+# ---- migrations ----
+
+
+def catching_up(job):
+    """Return the target of rank 1, once it has warmed up."""
+    target = prepare(job, 1).worker
+    job.send(MigrationTargetReady(worker=target, rank=1, is_behind=True))
+    progress(job, target, 10)
+    return target
+
+
+@pytest.mark.parametrize("failure", ["", "its batches came out differently"])
+def test_switch_waits_until_the_target_has_caught_up_or_cannot(failure):
+    job = transparent_job()
+    target = catching_up(job)
+    assert job.generation.number == 0 and status(job)["rereading"]["is_ahead"]
+    assert "catch up" in status(job)["moves"][0]["waits"]
+    job.send(MigrationTargetReady(worker=target, rank=1, failure=failure))
+    assert job.generation.ranks[1] == target
+    assert ("while the ranks wait" in job.log_text()) == bool(failure)
+
+
+def test_rank_of_a_node_that_shuts_down_does_not_wait_for_its_target():
+    job = cluster({"a": 1, "b": 1, "c": 1}, world_size=2)
+    job.send(ModeChosen(worker=0, mode="transparent"))
+    target = catching_up(job)
+    job.send(LeaveAnnounced(node=job.machine.state.node_of_rank(1), reason="SIGTERM"))
+    assert "switches before its target has caught up" in job.log_text()
+    assert job.machine.state.moves.by_rank[1].target == target
+    assert job.machine.state.moves.by_rank[1].stage in ("ready", "switching")
+
+
+def test_target_that_stands_still_is_replaced_without_an_incident():
+    job = transparent_job()
+    target = catching_up(job)
+    job.advance_time(SETUP_S + 10)
+    assert killed(job) == [target] and job.machine.state.incident is None
+
+
+def test_progress_of_a_target_does_not_excuse_a_hung_rank():
+    job = with_shards("aa", spares=2)
+    target = catching_up(job)
+    job.advance_time(TIMEOUT_S + 5)
+    progress(job, target, 20)
+    time_out(job, [0])
+    assert killed(job) == [0]
