@@ -99,16 +99,20 @@ class Stream:
 
     @staticmethod
     def rebuilt_among(objects: list[Any]) -> set[int]:
-        """Return the addresses of the library's objects, and of their records of the position.
+        """Return the addresses of the library's objects, and of the containers in their attributes.
 
         The threads that read ahead may change these. No stage is then taken for a prefetching loader of its own.
         """
         own = [obj for obj in objects if str(type(obj).__module__).partition(".")[0] == "datasets"]
-        records = [namespace_of(obj).get("_state_dict") for obj in own]
-        for record in records:
-            if type(record) in (dict, list):
-                records += list(record.values() if type(record) is dict else record)
-        return set(map(id, (*own, *records)))
+        attributes = [item for obj in own for item in list(namespace_of(obj).items())]
+        # The library only unpacks `fn_kwargs`. Its values are the script's, like all objects of other classes.
+        found = {id(value) for name, value in attributes if name == "fn_kwargs"} | set(map(id, own))
+        waiting = [value for _, value in attributes]
+        while waiting:
+            if type(value := waiting.pop()) in (dict, list, tuple) and id(value) not in found:
+                found.add(id(value))
+                waiting += list(value.values() if type(value) is dict else value)
+        return found
 
     def __iter__(self) -> Stream:
         return self
