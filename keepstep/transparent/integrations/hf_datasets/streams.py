@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import re
 import sys
 import threading
 import time
@@ -31,11 +32,12 @@ from keepstep.transparent.loaders.read_ahead import SeenObjects
 from keepstep.transparent.loaders.rereading import Meter, Pace, Rereading
 from keepstep.transparent.loaders.rules import SourceRule
 from keepstep.transparent.snapshot import register_rule
-from keepstep.transparent.snapshot.modules import namespace_of
 
 MARK_EXAMPLES = 256  # a restore reads at most twice as many again, if it can start from a mark
 _SHUFFLE_BUFFER = "BufferShuffledExamplesIterable"  # `state_dict` leaves its contents out
 _NAME = "a streaming dataset"
+_STAGE_PATH = re.compile(r"\._(ex_iterable|state_dict)\b")
+_FUNCTION_PATH = re.compile(r"\.function\b|\.fn_kwargs\[")
 _GENERATOR_STAGE = "ExamplesIterable"  # `state_dict` leads to the start of its shard, which may have no end
 
 # A number of examples, their checksum, and the dataset's `state_dict` after them.
@@ -98,21 +100,12 @@ class Stream:
         self._held: _HeldState | None = None
 
     @staticmethod
-    def rebuilt_among(objects: list[Any]) -> set[int]:
-        """Return the addresses of the library's objects, and of the containers in their attributes.
+    def rebuilds(path: str) -> bool:
+        """Return whether a path in a snapshot leads into the library's stages, which threads may change.
 
-        The threads that read ahead may change these. No stage is then taken for a prefetching loader of its own.
+        What a stage's function leads to is the script's. No stage is taken for a prefetching loader of its own.
         """
-        own = [obj for obj in objects if str(type(obj).__module__).partition(".")[0] == "datasets"]
-        attributes = [item for obj in own for item in list(namespace_of(obj).items())]
-        # The library only unpacks `fn_kwargs`. Its values are the script's, like all objects of other classes.
-        found = {id(value) for name, value in attributes if name == "fn_kwargs"} | set(map(id, own))
-        waiting = [value for _, value in attributes]
-        while waiting:
-            if type(value := waiting.pop()) in (dict, list, tuple) and id(value) not in found:
-                found.add(id(value))
-                waiting += list(value.values() if type(value) is dict else value)
-        return found
+        return _STAGE_PATH.search(path) is not None and _FUNCTION_PATH.search(path) is None
 
     def __iter__(self) -> Stream:
         return self

@@ -70,7 +70,7 @@ _copied_classes: set[str] = set()  # the snapshot that a warm-up heads for holds
 _captured_sites: set[int | None] = set()
 _being_built: set[int] = set()  # the addresses of the objects of the running restore
 # Those of sources that a restore starts again with all their stages. Such a stage must not be moved on its own too.
-# Each has its source's class, whose `rebuilt_among` tells the objects of those stages from the script's.
+# Each has its source's class, whose `rebuilds` tells the objects of those stages from the script's.
 _restarted_threads: weakref.WeakKeyDictionary[threading.Thread, Any] = weakref.WeakKeyDictionary()
 
 
@@ -215,7 +215,7 @@ def _start_thread(original: Callable[..., None], thread: threading.Thread, /) ->
 def _restarted_source() -> type | None:
     """Return the class of the source that this thread is running, if a restore starts that with all its stages."""
     classes = (type(obj) for obj, _ in _running_methods())
-    sources = (cls for cls in classes if class_attribute(cls, "rebuilt_among") is not None)
+    sources = (cls for cls in classes if class_attribute(cls, "rebuilds") is not None)
     return _restarted_threads.get(threading.current_thread()) or next(sources, None)
 
 
@@ -496,9 +496,9 @@ class _Loaders(threads.LoaderThreads):
                 objects += [loader, prefetcher.iterator(), *prefetcher.parts.values()]
         return objects
 
-    def rebuilt_among(self, thread: threading.Thread | None, objects: list[object]) -> set[int]:
+    def rebuilds(self, thread: threading.Thread | None, find_path: Callable[[], str]) -> bool:
         source = None if thread is None else _restarted_threads.get(thread)
-        return set() if source is None else source.rebuilt_among(objects)
+        return source is not None and bool(source.rebuilds(find_path()))
 
     def threads(self, *, with_rule: bool) -> set[int]:
         idents = {ident for found in _all() if _has_rule(found) == with_rule for ident in _idents(found)}

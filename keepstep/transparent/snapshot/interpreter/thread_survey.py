@@ -172,7 +172,7 @@ class ThreadSurvey:
         changing: The reason for each thread that causes an omission.
         loader_threads: The threads of the loaders that are restored through their own methods. They may change
             `loader_objects`, the addresses of those loaders and their parts.
-        rebuilt_among: Returns the addresses of those objects that the loader of a given thread builds again.
+        rebuilds: That method of `LoaderThreads`.
     """
 
     _walker: HeapWalker
@@ -183,7 +183,7 @@ class ThreadSurvey:
         self.changing: dict[int, str] = {}
         self.loader_threads: set[int] = set()
         self.loader_objects: set[int] = set()
-        self.rebuilt_among: Callable[[threading.Thread | None, list[object]], set[int]] = lambda *_: set()
+        self.rebuilds: Callable[[threading.Thread | None, Callable[[], str]], bool] = lambda *_: False
         self._root = 0
         self._signature: object = None
         self._age = 0  # in captures since the signature has changed
@@ -325,9 +325,7 @@ class ThreadSurvey:
         for ident, subject in subjects.items():
             self._find_shared(subject)
             if ident in self.loader_threads:
-                rebuilt = self.rebuilt_among(subject.thread, list(subject.effects.objects.values()))
-                covered = self.loader_objects | rebuilt
-                subject.shared = [(obj, key) for obj, key in subject.shared if key not in covered]
+                subject.shared = [found for found in subject.shared if not self._is_loaders(subject, *found)]
         drained = set[int]().union(*(subject.drained() for subject in subjects.values()))
         for ident, subject in subjects.items():
             if (problem := self._prefetch_problem(subject, drained)) is not None:
@@ -335,6 +333,11 @@ class ThreadSurvey:
             elif reason := self._omission_reason(subject, drained, subject.thread in from_setup):
                 self.changing[ident] = reason
         self.omissions = tuple(sorted(set(self.changing.values())))
+
+    def _is_loaders(self, subject: _Subject, obj: object, key: int) -> bool:
+        return key in self.loader_objects or self.rebuilds(
+            subject.thread, lambda: self._place(subject, obj, key).path
+        )
 
     def _prefetch_problem(self, subject: _Subject, drained: set[int]) -> Problem | None:
         """Return a problem if the thread fills a queue that only the script empties, or stores what an iterator yields."""

@@ -148,9 +148,9 @@ class LoaderThreads:
         """Before a walk: return the objects to which that rule applies. It may run their code."""
         return []
 
-    def rebuilt_among(self, thread: threading.Thread | None, objects: list[object]) -> set[int]:
-        """Return the addresses of those objects of a thread that a restore of its source builds again."""
-        return set()
+    def rebuilds(self, thread: threading.Thread | None, find_path: Callable[[], str]) -> bool:
+        """Return whether a restore of a thread's source builds the object at that path again."""
+        return False
 
     def threads(self, *, with_rule: bool) -> set[int]:
         """Return the threads of the loaders to which the rule applies, or those of the others."""
@@ -208,7 +208,7 @@ class HelperThreads:
             if _is_scripts_own(stacks[ident]) and not is_feeding:
                 del stacks[ident]
         self._survey.loader_threads = self.loaders.threads(with_rule=True)
-        self._survey.rebuilt_among = self.loaders.rebuilt_among
+        self._survey.rebuilds = self.loaders.rebuilds
         self._survey.update(walker, root, stacks, self._codes, self._from_setup or ())
         return self._survey.omissions
 
