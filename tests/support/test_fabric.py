@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import socket
 import subprocess
 import sys
@@ -14,6 +13,7 @@ import pytest
 
 from tests.prefork.commands import WITH_TORCH
 from tests.support.fabric import Fabric, fabric_or_skip
+from tests.support.polling import readable
 
 pytestmark = pytest.mark.slow
 
@@ -47,7 +47,7 @@ def deliveries(net: Fabric, expected: int) -> dict[int, bytes]:
         for port in PORTS:
             bound("h0", port).sendto(PAYLOAD, receiver.getsockname())
         arrived: dict[int, bytes] = {}
-        while select.select([receiver], [], [], 30 if len(arrived) < expected else 0)[0]:
+        while readable([receiver], 30 if len(arrived) < expected else 0):
             data, (_, port) = receiver.recvfrom(100)
             arrived[port] = data
         return arrived

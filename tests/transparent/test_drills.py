@@ -99,6 +99,8 @@ NOT_DRILLED_HERE = {
     "reads_shards.py": "loses its data on purpose",
     "representations.py": "drilled in test_verification.py",
     "rereading.py": "paced by files, for test_rereading.py",
+    "lightning_results.py": "writes like writes_results.py, for resumes",
+    "writes_results.py": "saves like own_files.py, for resumes",
     "run_names.py": "drilled in test_run_names.py",
     "scoreboard.py": "a module",
     "services.py": "drilled in test_services.py",

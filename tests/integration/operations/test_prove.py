@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -17,6 +16,7 @@ import pytest
 
 from keepstep.tools.prove.compare import first_difference
 from keepstep.tools.prove.faults import deaths
+from tests.support.polling import readable
 from tests.support.waiting import wait_until
 from tests.unit.tools.prove_records import read_record
 
@@ -279,7 +279,7 @@ def test_signal_leaves_no_processes_or_temporary_files(
         deadline = time.monotonic() + 90
         while b"all ranks start at" not in output:
             assert time.monotonic() < deadline, output
-            if select.select([proof.stderr], [], [], 1.0)[0]:
+            if readable([proof.stderr], 1.0):
                 output += os.read(proof.stderr.fileno(), 4096)
         descendants = psutil.Process(proof.pid).children(recursive=True)
         assert descendants and list(folder.iterdir())

@@ -7,12 +7,12 @@ import errno
 import json
 import os
 import resource
-import select
 import sys
 import threading
 import time
 from collections import Counter
 
+from tests.support.polling import readable
 from tests.support.shared_storage.behavior import Behavior
 from tests.support.shared_storage.operations import Operations
 from tests.support.shared_storage.protocol import OPERATIONS, Device, Request
@@ -36,7 +36,7 @@ class Daemon:
         while True:
             # A process can be killed only while its request is unread, so a hang reads none.
             sources = [sys.stdin] if self._hangs else [sys.stdin, self._device]
-            ready, _, _ = select.select(sources, [], [], _LOCK_POLL_S if self._lock_waiters else None)
+            ready = readable(sources, _LOCK_POLL_S if self._lock_waiters else None)
             if sys.stdin in ready:
                 if not (line := sys.stdin.readline()):
                     return

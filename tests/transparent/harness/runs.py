@@ -6,13 +6,13 @@ import contextlib
 import dataclasses
 import json
 import os
-import select
 import socket
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from keepstep.wire.memory.shared_memory import WorkerSegment
+from tests.support.polling import readable
 from tests.transparent.harness.injector import Injector
 from tests.transparent.harness.job import JobDescription
 from tests.transparent.harness.launch import Launch
@@ -101,7 +101,7 @@ def _serve(listener: socket.socket, launch: Launch, injector: Injector) -> None:
         if injector.due_s is not None and injector.due_s <= now_s:
             injector.fire()
         wait_s = POLL_S if injector.due_s is None else min(POLL_S, injector.due_s - now_s)
-        if select.select([listener], [], [], wait_s)[0]:
+        if readable([listener], wait_s):
             with listener.accept()[0] as probe:  # closing it lets the sender continue
                 if (announcement := _receive(probe)) is not None:
                     injector.on_announcement(announcement)

@@ -46,6 +46,7 @@ HEALTHY_ATTRIBUTES = {
     "inputs.differences.unverified": (),
     "mirror.assigned": False,
     "mirror.covered": False,
+    "routes.waypoint_count": 0,
     "tensors.peers.is_alone": False,
 }
 

@@ -216,6 +216,7 @@ def make_resumption(session, parts, stand_in, monkeypatch):
     parts.script.tensors.restore.receive_stored.return_value = []
     parts.checkpoints.applies_changes = False
     parts.checkpoints.reject.side_effect = Exited
+    monkeypatch.setattr(resumption, "ScriptFiles", lambda *_: parts.files)
     session.checkpoints = parts.checkpoints
     session.announced = Generation(number=0, ranks=(0, 1), fresh=True)
     session.join()

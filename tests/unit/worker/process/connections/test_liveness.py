@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import select
 import signal
 import socket
 import subprocess
@@ -17,6 +16,7 @@ import pytest
 
 from keepstep.agent.workers import pidfd
 from keepstep.agent.workers.liveness import detect_fatal_signal
+from tests.support.polling import readable
 
 HEAVY_BYTES = 1 << 30
 HEAVY = f"""
@@ -42,17 +42,17 @@ def test_liveness_socket_closes_before_killed_process_is_freed(tmp_path: Path) -
             connections = [agent.accept()[0] for _ in range(2)]
             assert all(len(connection.recv(64)) > len(b"hello") for connection in connections)
             assert heavy.stdout is not None and heavy.stdout.readline() == b"ready\n"
-            assert not select.select(connections, [], [], 0.1)[0]
+            assert not readable(connections, 0.1)
             assert asyncio.run(detect_fatal_signal(heavy.pid)) is None, "the process is still alive"
 
             gone = pidfd.open_process(heavy.pid)
             killed_s = time.monotonic()
             heavy.kill()
-            assert select.select(connections, [], [], 10)[0]
-            assert not select.select([gone], [], [], 0)[0], "invalid test: the process has already exited"
+            assert readable(connections, 10)
+            assert not readable([gone], 0), "invalid test: the process has already exited"
             assert asyncio.run(detect_fatal_signal(heavy.pid)) == signal.SIGKILL
             detected_s = time.monotonic() - killed_s
-            select.select([gone], [], [], 10)
+            readable([gone], 10)
             print(f"felt after {detected_s:.4f} s, gone after {time.monotonic() - killed_s:.4f} s")
             os.close(gone)
         assert asyncio.run(detect_fatal_signal(heavy.pid)) is None, "the process no longer exists"
@@ -97,8 +97,8 @@ def reconnect(tmp_path: Path):
 
 def test_reconnect_closes_the_earlier_sockets(reconnect) -> None:
     (_, earlier), (_, later) = reconnect(), reconnect()
-    assert all(select.select([connection], [], [], 30)[0] for connection in earlier)
-    assert not select.select(later, [], [], 0.1)[0]
+    assert all(readable([connection], 30) for connection in earlier)
+    assert not readable(later, 0.1)
 
 
 @pytest.mark.slow
