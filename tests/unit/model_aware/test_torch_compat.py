@@ -40,7 +40,7 @@ OPTIONAL_ATTRIBUTES = {
 # PyTorch has these words too, but Keepstep means Python's names, its own, or parts of names.
 HOMONYMS = """
     _T _cache _collections _collections_abc _condition _data _epoch _exception _fields_ _flag _foreach_
-    _get_ _get_value _hooks _ident _local _lock _lru_cache_wrapper _make _name _ns _popen _pos
+    _get_ _get_value _hooks _ident _initializer _local _lock _lru_cache_wrapper _make _name _ns _popen _pos
     _preferred_backend _result _set_sdp_use_ _state _target _tee _val _value_ _wrapper
 """
 TORCH = Path(torch.__file__).parent
