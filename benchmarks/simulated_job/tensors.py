@@ -96,6 +96,7 @@ def tensor_state(session: Session) -> Any:
         serving=SimpleNamespace(withdraw=lambda: None),
         mirroring=SimpleNamespace(
             held_for_peers=list,
+            is_mirrored=True,
             mirrored_contents=dict,
             was_captured_for_mirror=lambda: True,
             why_not_mirrorable=lambda: None,
