@@ -188,7 +188,8 @@ class CommitCoordinator:
         self._faults.end_block()
         backward_loss.recorder.end_step(waits_for_gpu=self._takes_snapshots)
         if not self.condition.commits_steps:
-            self._files.move_postponed_files()
+            if self._files.has_postponed_files:
+                self._files.move_postponed_files()
             return
         if reason := self._collectives.why_job_cannot_recover():
             session.checks.disable(reason, session.machine.step_count)

@@ -83,6 +83,8 @@ class FileJournal:
         # A replacement takes that of its record instead.
         self._attempt = attempt_name(session)
         self._postponed: PostponedFiles | None = None
+        #: Whether `move_postponed_files` has anything to do.
+        self.has_postponed_files = False
         self._undo_state = b""
 
     def resume(self, record: CommitRecord) -> None:
@@ -242,6 +244,7 @@ class FileJournal:
         postponed = self._postponed
         assert postponed is not None and self._interceptor is not None
         self._undo_state = UndoState.of(self._attempt, postponed).encode()
+        self.has_postponed_files = bool(postponed.files)
         self._interceptor.make_room = postponed.make_room if postponed.files else None
 
     def _current_writer(self) -> JournalWriter:
