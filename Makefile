@@ -116,8 +116,8 @@ help:
 	@echo "make demo    train a small GPT, kill a rank, prove that nothing was lost (DEMO_FLAGS='--mode model-aware')"
 	@echo "make demo-network  make one uplink lose packets, watch the monitor name it and the rank migrate (root)"
 	@echo "make test    quick unit tests and a few real jobs in both modes (about five minutes on two cores)"
-	@echo "make test-gate  the rest of the gate: slow unit tests, and its cases in docs/promises.md (root)"
-	@echo "make test-promises  the other cases in docs/promises.md (root)"
+	@echo "make test-gate  the rest of the gate: slow unit tests, and its cases in tests/promises.md (root)"
+	@echo "make test-promises  the other cases in tests/promises.md (root)"
 	@echo "make test-extended  all other tests, or with SHARE=n one of the shares $(SHARES)"
 	@echo "make test-all  all four (durations in $(JUNIT)). The same tests by lane:"
 	@echo "  make test-slow         slow unit tests, the simulator and the model check"
@@ -266,7 +266,7 @@ test-share-%:
 	$(if $(SHARE_$*),,$(error There is no share $*. Choose one of: $(SHARES)))
 	$(MAKE) -k $(SHARE_$*) SUITE=extended JUNIT=$(JUNIT)/share-$*
 
-# The unmodified scripts in docs/promises.md, with the newest releases of PyTorch, the training libraries and all else.
+# The unmodified scripts in tests/promises.md, with the newest releases of PyTorch, the training libraries and all else.
 test-newest:
 	rm -rf build/venv-newest
 	$(MAKE) test-transparent SUITE="gate promises" VENV=build/venv-newest CONSTRAINTS=/dev/null JUNIT=$(JUNIT)/newest

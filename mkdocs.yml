@@ -50,7 +50,6 @@ nav:
       - troubleshooting.md
       - concepts.md
       - limitations.md
-      - promises.md
   - Protect a script:
       - guides/unmodified-scripts.md
       - guides/launchers.md

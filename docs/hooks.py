@@ -20,6 +20,7 @@ SOURCE_PATTERNS = (
     "SECURITY.md",
     "keepstep/**/README.md",
     "tests/**/README.md",
+    "tests/promises.md",
     "benchmarks/**/*.md",
     "benchmarks/**/*.png",
 )

@@ -206,7 +206,7 @@ SUITES = {
     "gloo": Suite({DISTRIBUTED_TEST: 105}, ranks=3, preload=_TORCH_TESTING),  # its subgroups need three ranks
     "nccl": Suite({DISTRIBUTED_TEST: 110}, backend="nccl"),
     "accelerate": Suite(_ACCELERATE, preload=("accelerate",)),
-    # The part in docs/promises.md: one test of each kind of collective, and the file functions that the journal patches.
+    # The part in tests/promises.md: one test of each kind of collective, and the file functions that the journal patches.
     "sample": Suite(
         {"test.test_os": 40, "test.test_shutil": 30, "test.test_time": 4, DISTRIBUTED_TEST: 12},
         preload=_TORCH_TESTING,

@@ -1,4 +1,4 @@
-"""Reads the test cases that docs/promises.md names, and the suite that runs each of them."""
+"""Reads the test cases that tests/promises.md names, and the suite that runs each of them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-PAGE = "docs/promises.md"
+PAGE = "tests/promises.md"
 GATE = "gate"
 PROMISES = "promises"
 CASE = re.compile(r"`([\w/]+\.py(?:::[^`]+)?)`")

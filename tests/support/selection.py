@@ -1,6 +1,6 @@
 """The pytest plugin that selects tests by lane, suite and part.
 
-Each test is in one suite. docs/promises.md assigns the cases that it names to `gate` or `promises`. The gate also
+Each test is in one suite. tests/promises.md assigns the cases that it names to `gate` or `promises`. The gate also
 has the unit tests that are not marked `extended`, and `extended` has all other tests.
 
 Nothing here depends on the machine, and nothing imports Keepstep, because the wheel lane must not.

@@ -64,7 +64,7 @@ def test_gate_has_at_most_50_jobs() -> None:
         for case in cases_of(GATE)
         if lanes.job_of(case) and lanes.lane_of(case) == lane
     ]
-    assert 0 < len(jobs) <= MAX_GATE_JOBS, f"give some rows of docs/promises.md the suite '{PROMISES}'"
+    assert 0 < len(jobs) <= MAX_GATE_JOBS, f"give some rows of tests/promises.md the suite '{PROMISES}'"
 
 
 def test_every_smoke_job_counts_towards_the_gates_limit() -> None:

@@ -1,4 +1,4 @@
-"""Each suite runs what docs/promises.md assigns to it, and cannot pass without that."""
+"""Each suite runs what tests/promises.md assigns to it, and cannot pass without that."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ PAGE = """# Promises
 
 def run_pytest(folder, *options, jobs=JOBS, suite="gate", cases=CASES, other_case="test_kill[fsdp]"):
     files = {
-        "docs/promises.md": PAGE.format(suite=suite, cases=cases, other_case=other_case),
+        "tests/promises.md": PAGE.format(suite=suite, cases=cases, other_case=other_case),
         "tests/transparent/test_jobs.py": jobs,
         "tests/unit/test_unit.py": "def test_unit(): pass",
         "tests/unit/test_seeds.py": "import pytest\n@pytest.mark.extended\ndef test_more_seeds(): pass",

@@ -1,4 +1,4 @@
-"""Every library and kind of parallelism that the README claims has a case in docs/promises.md."""
+"""Every library and kind of parallelism that the README claims has a case in tests/promises.md."""
 
 import re
 
