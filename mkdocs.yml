@@ -92,7 +92,6 @@ nav:
       - reference/settings.md
       - reference/torchrun.md
       - reference/pytorch.md
-      - reference/native-code.md
       - reference/integrations.md
       - reference/input.md
       - reference/timeouts.md
@@ -116,15 +115,12 @@ nav:
       - reference/scripts/changed-files.md
       - reference/scripts/trackers.md
       - reference/scripts/services.md
-      - reference/scripts/vllm.md
       - reference/scripts/launch-commands.md
   - Recovery in detail:
       - reference/recovery/placement.md
-      - reference/recovery/spare-startup.md
-      - reference/recovery/backfill.md
+      - reference/recovery/idle-spares.md
       - reference/recovery/mirrors.md
       - reference/recovery/script-restarts.md
-      - reference/recovery/nan-retries.md
   - Checks in detail:
       - reference/checks/prove.md
       - reference/checks/drills.md
@@ -135,36 +131,26 @@ nav:
       - reference/checkpoints/resuming.md
       - reference/checkpoints/script-files.md
       - reference/checkpoints/resume-changes.md
-      - reference/checkpoints/exporting.md
   - GPUs in detail:
-      - reference/gpus/gpu-assignment.md
-      - reference/gpus/gpu-costs.md
-      - reference/gpus/cuda-graphs.md
+      - reference/gpus/gpu-jobs.md
       - reference/gpus/nccl.md
   - Operation in detail:
       - reference/operation/incident-evidence.md
       - reference/operation/dashboard.md
       - reference/operation/exceptions.md
-      - reference/operation/storage-outages.md
       - reference/operation/migration-rules.md
-      - reference/operation/exclusions.md
       - reference/operation/resize-rules.md
       - reference/operation/fleet-monitor.md
   - Deployment in detail:
       - reference/deployment/sizing-formulas.md
       - reference/deployment/host-memory.md
-      - reference/deployment/addresses.md
-      - reference/deployment/failover.md
+      - reference/deployment/multi-node.md
       - reference/deployment/listeners.md
-      - reference/deployment/webhooks.md
       - reference/deployment/earlier-releases.md
   - Schedulers in detail:
       - reference/schedulers/slurm-submit.md
-      - reference/schedulers/slurm-srun.md
-      - reference/schedulers/slurm-variables.md
-      - reference/schedulers/slurm-preemption.md
+      - reference/schedulers/slurm-jobs.md
       - reference/schedulers/kubernetes-jobs.md
-      - reference/schedulers/pod-templates.md
   - Model-aware mode in detail:
       - reference/model-aware/model-aware-loops.md
       - reference/model-aware/registered-state.md

@@ -119,7 +119,7 @@ def test_incident_events_arrive_signed(receiver: Receiver) -> None:
     assert bodies[1]["incident"]["state"] == "closed" and bodies[1]["incident"]["resolution"] == "rebuilt"
     assert bodies[1]["incident"]["inexact_reason"] == "a file changed"
     assert all(body["job"] == "job-1" and "evidence" not in body["incident"] for body in bodies)
-    for _, headers, body in receiver.seen:  # verify as docs/reference/deployment/webhooks.md describes
+    for _, headers, body in receiver.seen:  # verify as docs/reference/http-api.md describes
         signed = headers["Keepstep-Timestamp"].encode() + b"." + body
         expected = hmac.new(SECRET.encode(), signed, hashlib.sha256).hexdigest()
         assert headers["Keepstep-Signature"] == f"sha256={expected}"
@@ -130,7 +130,7 @@ def test_incident_events_arrive_signed(receiver: Receiver) -> None:
 
 @pytest.mark.slow
 def test_long_strings_and_lists_are_truncated(receiver: Receiver) -> None:
-    """The limits are those in docs/reference/deployment/webhooks.md: 2,000 characters and 100 entries."""
+    """The limits are those in docs/reference/http-api.md: 2,000 characters and 100 entries."""
     victims = [{"rank": rank, "reason": "y" * 10_000} for rank in range(2000)]
 
     async def run() -> None:
