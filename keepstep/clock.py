@@ -4,7 +4,7 @@ A scheduler may suspend a job for hours, and nothing that a process waits for ca
 not report a cgroup freeze or a paused VM. So a watcher calls `tick` regularly, and the clock never runs further than
 `LARGEST_GAP_S` past the last call. A thread that wakes before the watcher therefore reads the right time too.
 
-A daemon's watcher is its event loop (`keepstep.wire.event_loop`). A worker's is a thread, so a native call that
+A daemon's watcher is its event loop (`keepstep.system.event_loop`). A worker's is a thread, so a native call that
 holds the GIL is a pause as well. Without a watcher, as in a command or a forked child, all time counts.
 
 Readings mean nothing in another process, even on the same node. Send an age, or use `time.monotonic`.

@@ -50,6 +50,7 @@ def test_no_cycles_between_the_children_of_any_package(graph):
     ("package", "allowed"),
     [
         ("core", set()),
+        ("system", set()),
         ("wire", set()),
         ("checkpoint", {"torch"}),
         ("worker.transfer", {"torch"}),

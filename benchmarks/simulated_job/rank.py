@@ -25,7 +25,7 @@ from benchmarks.simulated_job.thread_groups import current_group
 from keepstep.checkpoint.writer import CheckpointPart
 from keepstep.core import events
 from keepstep.core.actions import CheckSpare, StartDrill
-from keepstep.core.state.launch import BOOTSTRAP_VARIABLE, TRANSPARENT
+from keepstep.core.launch import BOOTSTRAP_VARIABLE, TRANSPARENT
 from keepstep.core.types import Generation
 from keepstep.core.worker import events as worker_events
 from keepstep.transparent.collectives import Collectives

@@ -19,7 +19,7 @@ from keepstep.agent.workers.kept_directory import link_removed_files
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import NodeWorkers
 from keepstep.agent.workers.state_file import SavedAgentState, StateFile
-from keepstep.wire.event_loop import result_within
+from keepstep.system.event_loop import result_within
 from keepstep.wire.messages import JobSpec
 
 log = logging.getLogger(__name__)

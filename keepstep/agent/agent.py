@@ -64,7 +64,7 @@ from keepstep.errors import ProtectionError, UsageError, WireError
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
 from keepstep.inputs.storage_errnos import STORAGE_ERRNOS, TRANSIENT_ERRNOS
 from keepstep.ledger.rundir import RunDirectory
-from keepstep.wire.event_loop import result_within
+from keepstep.system.event_loop import result_within
 from keepstep.wire.identity import process_instance
 from keepstep.wire.messages import (
     PROTOCOL_VERSION,

@@ -26,7 +26,7 @@ from keepstep.core.checkpoints.types import CheckpointSpec, StoredCheckpoint
 from keepstep.core.events import CheckpointCommitted, CheckpointsFound, Event, NodeSignalled
 from keepstep.ledger import checkpoints
 from keepstep.ledger.checkpoint_progress import read_progress, write_progress
-from keepstep.wire.event_loop import result_within
+from keepstep.system.event_loop import result_within
 from keepstep.wire.messages import JobSpec
 
 GATHER_S = 3.0  # longer than `JobConfig.signal_gather_s`

@@ -16,7 +16,7 @@ from keepstep.agent.rpc import RpcHandlers
 from keepstep.checkpoint import layout
 from keepstep.core.directories import REMOVE_TRIALS, TRY_DIRECTORIES, DirectoryTrial
 from keepstep.ledger import directory_trials as trials
-from keepstep.wire.event_loop import result_within
+from keepstep.system.event_loop import result_within
 from keepstep.wire.messages import JobSpec
 
 CLOSE_TIMEOUT_S = 2.0

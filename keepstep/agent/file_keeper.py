@@ -12,7 +12,7 @@ from keepstep.agent.workers.pool import NodeWorkers
 from keepstep.agent.workers.runtime_dirs import ATTEMPTS, RuntimeDirs
 from keepstep.agent.workers.server import WorkerSocket
 from keepstep.core.events import Event, SelfCheckFailed, SelfCheckPassed
-from keepstep.core.job.protection.self_checks import NODE_FILES
+from keepstep.core.failure_reports import NODE_FILES
 
 CHECK_INTERVAL_S = 1.0
 

@@ -17,9 +17,9 @@ from keepstep.agent.workers.log_storage import LogStorage
 from keepstep.core.actions import Announce, SaveFromMemory
 from keepstep.core.events import Event, MemoryOffered, MemorySaved
 from keepstep.errors import WireError
+from keepstep.system.subprocesses import kill_and_reap, popen
 from keepstep.wire import codec
 from keepstep.wire.messages import Fetch, Fetched, JobSpec
-from keepstep.wire.subprocesses import kill_and_reap, popen
 from keepstep.wire.transport import framing
 
 LOG_NAME = "checkpoint-writer-{node}.log"

@@ -9,7 +9,7 @@ import logging
 import re
 
 from keepstep.core.state.nodes import NO_NVLINK, NVLINK_LABEL
-from keepstep.wire.subprocesses import run_program
+from keepstep.system.subprocesses import run_program
 
 QUERY_TIMEOUT_S = 3.0  # the agent joins its job afterwards, and a faulty GPU can make the driver hang
 

@@ -20,8 +20,8 @@ from keepstep.core.events import (
     WorkerSuspected,
 )
 from keepstep.core.job.validation import why_report_is_impossible
+from keepstep.core.launch import BEFORE_INIT
 from keepstep.core.message import ExitReason, WorkerEvent
-from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.errors import WireError
 from keepstep.wire.messages import (
     ExitReasonReceived,

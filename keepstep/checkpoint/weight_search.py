@@ -20,7 +20,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
+from keepstep.system.code_origin import CodeOrigin, origin_of
 
 MAX_REFERENCES = 500_000
 MAX_ITEMS = 256  # that are searched in a list or dict. A longer one holds data.

@@ -24,7 +24,7 @@ from keepstep.core.directories import (
     problem_line,
     problems_in,
 )
-from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT
+from keepstep.core.launch import MODEL_AWARE, TRANSPARENT
 from keepstep.ledger import directory_trials as trials
 from keepstep.wire.messages import Answer
 

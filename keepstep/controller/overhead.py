@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from keepstep.core.launch import TRANSPARENT
 from keepstep.core.overhead import OverheadTimed, format_overhead, with_added_time
-from keepstep.core.state.launch import TRANSPARENT
 
 # The costliest node is chosen anew for each window, because ranks move. A window needs both of these.
 WINDOW_STEPS, WINDOW_S = 10, 10.0

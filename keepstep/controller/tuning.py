@@ -17,7 +17,7 @@ import time
 from collections.abc import Generator, Mapping
 from typing import Any
 
-from keepstep.wire.event_loop import DaemonLoop
+from keepstep.system.event_loop import DaemonLoop
 
 BUSY_PER_S = 1000  # ready sockets per second
 PAUSE_S = 0.01  # maximum latency added while busy

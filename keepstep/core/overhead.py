@@ -10,6 +10,9 @@ from keepstep.core.message import message
 
 # Sections that overlap can add up to the whole step, which leaves no time to compare them with.
 OVERHEAD_CEILING = 100.0
+# Workers sum their waits for a mirror over windows that have both. In six steps, a mirror renews each of its bases.
+MIRROR_WINDOW_STEPS = 6
+MIRROR_WINDOW_S = 5.0
 
 
 def overhead_of(*, added_s: float, total_s: float) -> float:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
 
-from keepstep.core.state.launch import TRANSPARENT
+from keepstep.core.launch import TRANSPARENT
 from keepstep.dashboard.stats import RunStats, Spread
 
 MAX_POINTS = 800

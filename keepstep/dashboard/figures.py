@@ -10,8 +10,8 @@ from typing import Any
 
 from keepstep.client.views.incident import format_incident, format_outcome
 from keepstep.client.views.status import overhead_causes, shown_state
+from keepstep.core.launch import TRANSPARENT
 from keepstep.core.overhead import format_overhead, with_added_time
-from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.text import counted, span
 from keepstep.dashboard.charts import HEIGHT, WIDTH, charts
 from keepstep.dashboard.stats import RunStats, is_starting

@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from keepstep.inputs.mounts import MountGuard
+from keepstep.system.mounts import MountGuard
 
 SYSTEM_FILE = Path("/etc/nccl.conf")
 _GPU_DEVICES = ("/dev/nvidiactl", "/dev/kfd")

@@ -19,7 +19,7 @@ from keepstep.config.auth import Credentials
 from keepstep.core.failover.messages import ControllerMoved
 from keepstep.exit_codes import EXIT_INTERNAL
 from keepstep.ledger.rundir import RunDirectory, write_private
-from keepstep.wire.event_loop import result_within
+from keepstep.system.event_loop import result_within
 
 END_TIMEOUT_S = 30.0
 READ_WAIT_S = 5.0  # for what an earlier agent has left in the run directory

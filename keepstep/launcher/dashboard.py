@@ -20,7 +20,7 @@ from keepstep.controller.api.server import bind, connection_waits
 from keepstep.dashboard.address import exposure_warning, page_url
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
-from keepstep.wire.subprocesses import HelperProcess
+from keepstep.system.subprocesses import HelperProcess
 
 MAX_CRASHES = 3
 END_TIMEOUT_S = 4.0

@@ -41,11 +41,12 @@ from keepstep.controller.tuning import batching_loop, short_gc_pauses
 from keepstep.core.causes import EndCause
 from keepstep.core.faults import marker_name, read_faults
 from keepstep.core.job.machine import JobMachine
+from keepstep.core.launch import NO_RESTARTS_VARIABLE
 from keepstep.core.origin import JobOrigin
 from keepstep.core.policy.explain import value_thresholds
 from keepstep.core.state.incident import loss_is_upper_bound
 from keepstep.core.state.job_config import JobConfig
-from keepstep.core.state.launch import NO_RESTARTS_VARIABLE, STEPS_UNKNOWN
+from keepstep.core.state.launch import STEPS_UNKNOWN
 from keepstep.core.text import counted
 from keepstep.core.timeouts import RULES
 from keepstep.errors import KeepstepError, UsageError

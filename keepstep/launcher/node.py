@@ -31,7 +31,7 @@ from keepstep.launcher.health_sources import build_source_runner
 from keepstep.launcher.prober import build_prober
 from keepstep.launcher.signals import handling_signals
 from keepstep.ledger.rundir import DEFAULT_PARENT
-from keepstep.wire.event_loop import DaemonLoop
+from keepstep.system.event_loop import DaemonLoop
 
 RETRY_S = 0.5
 LOG_INTERVAL_S = 30.0

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from keepstep import clock
+from keepstep.core.launch import TRANSPARENT
 from keepstep.core.overhead import with_added_time
 from keepstep.core.state.checkpoints import CheckpointTotals
-from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.state.protection.rehearsal import Rehearsal
 from keepstep.core.state.protection.verification import Verification
 from keepstep.core.state.scheduling.spares import UNAVAILABLE

@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from keepstep.core.actions import ServeMigration
 from keepstep.core.events import KeepPerRank, WorkerIdle
-from keepstep.core.state.launch import MODEL_AWARE, UNPROTECTED_VARIABLE
+from keepstep.core.launch import MODEL_AWARE, UNPROTECTED_VARIABLE
 from keepstep.core.worker.events import Connected
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.exit_codes import EXIT_PEER_LOST

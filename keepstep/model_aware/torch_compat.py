@@ -16,7 +16,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from keepstep.core.state.launch import SELF_TEST_FAILED
+from keepstep.core.failure_reports import SELF_TEST_FAILED
 from keepstep.worker.process.torch_internals import (
     COMMIT_BARRIER,
     FSDP_RESET,

@@ -10,8 +10,8 @@ import json
 import tempfile
 from pathlib import Path
 
+from keepstep.core.failure_reports import SELF_TEST_FAILED
 from keepstep.core.job.protection.required_protection import PROTECTION_REQUIRED
-from keepstep.core.state.launch import SELF_TEST_FAILED
 from keepstep.tools.local_job import JobFailed, LaunchedJob, stoppable
 
 WORKLOAD = "keepstep.transparent.startup.self_test_workload"

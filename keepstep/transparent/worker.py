@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 from keepstep.core.checkpoints.types import CHANGES_FLAG
 from keepstep.core.events import BackwardPassesCounted, CensusTaken, LimitsNoticed, WorkerIdle
-from keepstep.core.state.launch import TRANSPARENT
+from keepstep.core.launch import TRANSPARENT
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connected
 from keepstep.transparent import backward_loss, notices, recapture, sandbox, unprotected

@@ -16,7 +16,7 @@ import signal
 import socket
 import sys
 
-from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
+from keepstep.core.launch import BOOTSTRAP_VARIABLE
 from keepstep.worker.process.forked_exit import keep_inherited, run_and_exit
 from keepstep.worker.process.forking import report, serve
 from keepstep.worker.process.heap import freeze_inherited

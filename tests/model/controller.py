@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import combinations
 
 from keepstep.core.checkpoints.types import StoredCheckpoint
+from keepstep.core.launch import MODEL_AWARE
 from keepstep.core.state.generations import (
     fresh_generation,
     planned_generation,
     replacement_generation,
     vacant_ranks,
 )
-from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.core.types import Generation
 from keepstep.core.worker.phase import WorkerPhase as P
 from tests.model.workers import Workers

@@ -14,8 +14,8 @@ import pytest
 
 from keepstep.core.actions import Announce, Persist
 from keepstep.core.events import AgentJoined, FailureReported
+from keepstep.core.failure_reports import RESTORE_CRASHED
 from keepstep.core.job.machine import JobMachine
-from keepstep.core.state.recovery import RESTORE_CRASHED
 from keepstep.core.state.scheduling.backfill import BackfillQueue
 from keepstep.core.state.scheduling.migrations import MigrationStage
 from keepstep.core.worker.events import CollectiveFailed, CopyStarted, Interrupted, Publish

@@ -6,7 +6,7 @@ from unittest import mock
 
 from keepstep.agent.mirrors.server import MirrorServer
 from keepstep.agent.mirrors.store import MirrorStore
-from keepstep.inputs.host_memory import HostMemory
+from keepstep.system.host_memory import HostMemory
 from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
 from keepstep.wire.transport.bulk import BulkConnection
 from keepstep.wire.transport.dial import dial

@@ -18,7 +18,7 @@ import pytest
 
 from keepstep import clock
 from keepstep.controller.tuning import batching_loop
-from keepstep.wire.event_loop import DaemonLoop
+from keepstep.system.event_loop import DaemonLoop
 from keepstep.wire.transport.framing import recv_exactly
 from tests.support.pauses import pausable
 

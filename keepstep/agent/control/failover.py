@@ -33,8 +33,8 @@ from keepstep.core.failover.messages import (
     RequestVoteReply,
 )
 from keepstep.errors import WireError
+from keepstep.system.event_loop import LoopFileThread
 from keepstep.wire.codec import decode, encode, from_json
-from keepstep.wire.event_loop import LoopFileThread
 
 POLL_INTERVAL_S = 0.5
 CALL_TIMEOUT_S = 2.0

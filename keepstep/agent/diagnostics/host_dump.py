@@ -15,7 +15,7 @@ from collections import deque
 from pathlib import Path
 from typing import Any
 
-from keepstep.wire.subprocesses import run_program
+from keepstep.system.subprocesses import run_program
 
 KERNEL_LINES = 400
 RECENT_S = 300.0  # older kernel messages are unlikely to be related to the incident

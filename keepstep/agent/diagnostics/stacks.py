@@ -18,10 +18,10 @@ from pathlib import Path
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.log_files import tail
 from keepstep.agent.workers.pool import WorkerProcess
-from keepstep.inputs.code_origin import CodeOrigin, origin_by_name
+from keepstep.system.code_origin import CodeOrigin, origin_by_name
+from keepstep.system.subprocesses import run_program
 from keepstep.wire.messages import DumpStacks
 from keepstep.wire.signals import STACKS_SIGNAL
-from keepstep.wire.subprocesses import run_program
 
 REQUEST_WAIT_S, HANDLER_WAIT_S = 1.0, 0.5  # a healthy process on a busy machine must not be signalled
 MAX_DUMP_BYTES = 1 << 20

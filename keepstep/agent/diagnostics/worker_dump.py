@@ -26,7 +26,7 @@ from keepstep.agent.workers.log_files import STREAMS, log_path, tail
 from keepstep.agent.workers.pool import WorkerProcess
 from keepstep.core import retention
 from keepstep.core.events import WorkerExited
-from keepstep.wire.event_loop import outcome_of, result_within
+from keepstep.system.event_loop import outcome_of, result_within
 from keepstep.wire.memory.shared_memory import WorkerSegment
 
 DEADLINE_S = 2.0

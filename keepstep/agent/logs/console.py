@@ -20,10 +20,10 @@ from keepstep.agent.workers.log_files import STREAMS, log_path
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import WorkerProcess
 from keepstep.core.actions import Announce
-from keepstep.core.state.launch import CHANGE_PREFIX, WARM_UP_BEGAN, WARM_UP_ENDED
+from keepstep.core.launch import CHANGE_PREFIX, WARM_UP_BEGAN, WARM_UP_ENDED
 from keepstep.errors import REFUSED, UsageError
 from keepstep.escaping import for_script_output
-from keepstep.wire.event_loop import LoopFileThread
+from keepstep.system.event_loop import LoopFileThread
 from keepstep.wire.messages import JobSpec
 
 # Show held output after this long, or a script that never calls init() would print nothing.

@@ -15,7 +15,7 @@ from keepstep.agent.mirrors.arena import Arena
 from keepstep.agent.mirrors.buffers import BufferStore
 from keepstep.core.text import size
 from keepstep.errors import KeepstepError
-from keepstep.inputs.host_memory import MAX_CHECK_INTERVAL_S, HostMemory, read_host_memory
+from keepstep.system.host_memory import MAX_CHECK_INTERVAL_S, HostMemory, read_host_memory
 from keepstep.wire.mirrors import MAX_ENTRIES, MirrorEntry, MirrorExtent, MirrorFile
 
 # Shares of the headroom. Below the first, mirrors that their writers can rebuild are evicted. Below the second,

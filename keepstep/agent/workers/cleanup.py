@@ -19,8 +19,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from keepstep.agent.workers import procfs, stale_locks
-from keepstep.inputs.mounts import MountGuard
 from keepstep.inputs.temporary_space import with_room_first
+from keepstep.system.mounts import MountGuard
 from keepstep.wire.identity import pid_scope
 
 SHARED_MEMORY = Path("/dev/shm")

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from keepstep.core.actions import StartBackfill
 from keepstep.core.devices import visible_devices
-from keepstep.core.state.launch import (
+from keepstep.core.launch import (
     BOOTSTRAP_VARIABLE,
     NODE_STRIDES_VARIABLE,
     RECORD_INPUTS_VARIABLE,

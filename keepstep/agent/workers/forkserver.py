@@ -20,9 +20,9 @@ from keepstep import clock
 from keepstep.agent.workers import limits, procfs
 from keepstep.agent.workers.process import KILL_DEADLINE_S
 from keepstep.errors import UsageError
-from keepstep.wire.event_loop import in_background, outcome_of
+from keepstep.system.event_loop import in_background, outcome_of
+from keepstep.system.subprocesses import popen
 from keepstep.wire.forking import FORK_TIMEOUT_S, MAX_MESSAGE_BYTES, ForkChannel, WaitingChild, socket_pair
-from keepstep.wire.subprocesses import popen
 
 log = logging.getLogger(__name__)
 

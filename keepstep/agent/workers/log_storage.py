@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from keepstep.agent.workers.log_files import append_whole, open_for_append, punch_hole
-from keepstep.wire.event_loop import LoopFileThread, in_background, outcome_of
+from keepstep.system.event_loop import LoopFileThread, in_background, outcome_of
 
 OPEN_WAIT_S = 5.0
 RENAME_WAIT_S = 2.0

@@ -19,9 +19,9 @@ from keepstep.agent.workers import limits
 from keepstep.agent.workers.log_files import log_paths
 from keepstep.agent.workers.log_storage import LogStorage
 from keepstep.agent.workers.process import Process
+from keepstep.core.launch import IDENTITY_PIPE_VARIABLE
 from keepstep.core.process_status import describe_status
-from keepstep.core.state.launch import IDENTITY_PIPE_VARIABLE
-from keepstep.inputs.host_memory import read_host_memory
+from keepstep.system.host_memory import read_host_memory
 
 MEMORY_SHARE = 0.25  # of what is available beyond the headroom, for all prestarted processes of a node
 MEMORY_CHECK_S = 1.0

@@ -16,8 +16,8 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
 from keepstep import clock
 from keepstep.agent.workers import pidfd, procfs
+from keepstep.system.subprocesses import popen
 from keepstep.wire.forking import MAX_DESCRIPTORS, ForkChannel, ForkOrder, WaitingChild
-from keepstep.wire.subprocesses import popen
 
 # A process that survives SIGKILL for this long is stuck in the kernel.
 KILL_DEADLINE_S = 10.0

@@ -44,7 +44,7 @@ from keepstep.core.events import (
 from keepstep.core.job.ending.step_mismatch import diagnose_deadlock
 from keepstep.core.job.protection.protection_status import NO_COPY
 from keepstep.core.job.suspicions.stalls import GROUP_TIMEOUT_GRACE_S
-from keepstep.core.state.launch import TRANSPARENT
+from keepstep.core.launch import TRANSPARENT
 from keepstep.core.timeouts import RULES, TimeoutEffect
 
 log = logging.getLogger("keepstep.controller")

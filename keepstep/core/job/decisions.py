@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from keepstep.core.causes import EndCause
+from keepstep.core.failure_reports import GROUP_SETUP_FAILED, LOOP, SCRIPT
 from keepstep.core.job.broadcast import broadcast_changes, broadcast_due_s, start_generation
 from keepstep.core.job.checkpoint_rules import advance_checkpoints, checkpoint_deadlines
 from keepstep.core.job.checkpointing.last_save import give_up, save_first
@@ -35,8 +36,6 @@ from keepstep.core.job.protection.restart_budget import (
     why_no_restart,
 )
 from keepstep.core.job.protection.self_checks import (
-    LOOP,
-    SCRIPT,
     count_lost_steps,
     why_check_fails,
     why_not_recovered,
@@ -77,7 +76,6 @@ from keepstep.core.state.checkpoints import LastSave
 from keepstep.core.state.generations import replacement_generation, vacant_ranks
 from keepstep.core.state.incident import WARM_UP
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.launch import GROUP_SETUP_FAILED
 from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import WorkerStage
 from keepstep.core.types import Generation

@@ -85,6 +85,7 @@ from keepstep.core.events import (
     WorkerIdle,
     WorkerSuspected,
 )
+from keepstep.core.failure_reports import STARTUP
 from keepstep.core.job.batching import as_batch, merge_resumed
 from keepstep.core.job.broadcast import schedule_broadcast
 from keepstep.core.job.checkpoint_rules import handle_checkpoint_event
@@ -124,7 +125,6 @@ from keepstep.core.job.protection.notices import limits_noticed
 from keepstep.core.job.protection.replica_rules import log_replicas, replicas, state_described
 from keepstep.core.job.protection.script_restarts import restart_checked, script_save_found
 from keepstep.core.job.protection.self_checks import (
-    STARTUP,
     fingerprint_taken,
     protection,
     self_check_failed,

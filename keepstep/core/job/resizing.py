@@ -19,9 +19,9 @@ from keepstep.core.job.launch.sizes import (
     smaller_size,
 )
 from keepstep.core.job.startup import advance_startup, restart_with_size
+from keepstep.core.launch import MODEL_AWARE
 from keepstep.core.state.incident import RESIZE
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.resizing import GrowthSave
 from keepstep.exit_codes import EXIT_USAGE

@@ -23,10 +23,10 @@ from keepstep.core.job.checkpointing.own_checkpoints import (
 from keepstep.core.job.checkpointing.saving import is_committing
 from keepstep.core.job.launch.sizes import not_bit_identical
 from keepstep.core.job.modes import set_mode
+from keepstep.core.launch import MODEL_AWARE, TRANSPARENT
 from keepstep.core.state.checkpoints import ResumeChoice, Search
 from keepstep.core.state.incident import CHECKPOINT, RESIZE
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT
 from keepstep.core.text import counted
 from keepstep.core.types import Generation
 from keepstep.exit_codes import EXIT_TEMPFAIL, EXIT_USAGE

@@ -38,10 +38,10 @@ from keepstep.core.job.scheduling.backfill import describe_evictions, reclaim_al
 from keepstep.core.job.scheduling.node_groups import waits_for_exits
 from keepstep.core.job.scheduling.preemption import request_machine
 from keepstep.core.job.waiting import wait_for
+from keepstep.core.launch import BEFORE_INIT, MODEL_AWARE
 from keepstep.core.state.generations import fresh_generation
 from keepstep.core.state.incident import RESIZE
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.launch import BEFORE_INIT, MODEL_AWARE
 from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import Worker, WorkerStage
 

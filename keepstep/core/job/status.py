@@ -18,9 +18,9 @@ from keepstep.core.job.rereading import needed_status, progress_status
 from keepstep.core.job.retries.rehearsal import why_reject_rehearsal
 from keepstep.core.job.scheduling.spare_checks import passed_all_checks
 from keepstep.core.job.suspicions.costs import script_timeout_s
+from keepstep.core.launch import BEFORE_INIT
 from keepstep.core.state.incident import REHEARSAL
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.nodes import AgentConnectionState, NodeState
 from keepstep.core.state.scheduling.spares import UNAVAILABLE

@@ -27,6 +27,7 @@ from keepstep.core.actions import (
 )
 from keepstep.core.causes import EndCause
 from keepstep.core.events.lifecycle import API_STOP
+from keepstep.core.launch import MODEL_AWARE, TRANSPARENT
 from keepstep.core.policy.engine import PolicyEngine
 from keepstep.core.ranks import changed_ranks
 from keepstep.core.replicas.table import ReplicaTable
@@ -49,7 +50,7 @@ from keepstep.core.state.incident import (
     Victim,
 )
 from keepstep.core.state.job_config import JobConfig
-from keepstep.core.state.launch import MODEL_AWARE, STEPS_UNKNOWN, TRANSPARENT, TRANSPARENT_SETUP_STEPS
+from keepstep.core.state.launch import STEPS_UNKNOWN, TRANSPARENT_SETUP_STEPS
 from keepstep.core.state.lifecycle import FINISHED, FinishState, JobPhase, Lifecycle, PendingExit
 from keepstep.core.state.membership import Membership, Worker, WorkerStage
 from keepstep.core.state.nodes import AgentConnectionState, NodeDirectory, NodeHealth, NodeState

@@ -3,35 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Final
 
-# Readiness of a spare that waits for a rank before `keepstep.init()`, where its script reads a rank variable.
-BEFORE_INIT = "before_init"
 # A key of an incident's evidence: the job had no mode or no commit point, so nobody has counted the steps that it lost.
 STEPS_UNKNOWN = "steps_unknown"
-
-MODEL_AWARE: Final = "model-aware"  # the script calls `keepstep.init()`
-TRANSPARENT: Final = "transparent"  # the script calls `init_process_group` itself
 TRANSPARENT_SETUP_STEPS = 1  # see `JobConfig.setup_steps`
-BOOTSTRAP_VARIABLE = "KEEPSTEP_BOOTSTRAP"  # passes `StartWorker.bootstrap` to the worker
-# Set for `StartWorker.finds_saves`. It holds `StartWorker.must_load` as JSON.
-SCRIPT_SAVES_VARIABLE = "KEEPSTEP_SCRIPT_SAVES"
-NO_RESTARTS_VARIABLE = "KEEPSTEP_LAUNCHER_FORBIDS_RESTARTS"  # passes `JobConfig.launcher_forbids_restarts`
-UNPROTECTED_VARIABLE = "KEEPSTEP_UNPROTECTED"  # set for the workers that run only the script
-# A failure report that contains this is about Keepstep's own connections, which the script does not need.
-GROUP_SETUP_FAILED = "Keepstep's setup of a process group failed"
-SELF_TEST_FAILED = "self-test failed: "  # starts the line in which a part of the self-test gives its reason
-RECORD_INPUTS_VARIABLE = "KEEPSTEP_RECORD_INPUTS"  # set for the workers of a job that saves checkpoints
-# The IDs of the runs that Lightning's first process has created.
-MLFLOW_RUNS_VARIABLE = "KEEPSTEP_MLFLOW_RUNS"
-IDENTITY_PIPE_VARIABLE = "KEEPSTEP_IDENTITY_PIPE"  # where a prestarted process learns which worker it is
-# Passes `SchedulerVariables.strides`, as JSON, to the processes that do not know their rank yet.
-NODE_STRIDES_VARIABLE = "KEEPSTEP_NODE_STRIDES"
-# A line in the logs of a replacement in transparent mode. The console does not show what precedes it.
-WARM_UP_ENDED = b"keepstep: the warm-up has ended"
-WARM_UP_BEGAN = b"keepstep: the warm-up begins"  # only for a rank that resumes from a checkpoint
-# Starts a line of a worker's log that the console omits, because the controller reports it for all ranks.
-CHANGE_PREFIX = b"keepstep: change since the checkpoint"
 
 
 @dataclass(slots=True, kw_only=True)

@@ -7,11 +7,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from keepstep.core.failure_reports import RESTORE_CRASHED
 from keepstep.core.state.incident import EARLY_WARM_UP, RESTORE_FAILURES, Incident
 from keepstep.core.state.membership import Place
-
-# A worker puts this into its report if its own code has raised the error, and no connection or peer has failed.
-RESTORE_CRASHED = "Keepstep's restore of the state failed"
 
 # An hour keeps restart overhead small, and the step count shows that the time was spent training.
 HEALTHY_S = 3600.0

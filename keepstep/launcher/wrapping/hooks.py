@@ -21,7 +21,7 @@ from pathlib import Path, PosixPath
 from types import FunctionType, SimpleNamespace
 from typing import Any
 
-from keepstep.core.state.launch import MLFLOW_RUNS_VARIABLE, NO_RESTARTS_VARIABLE
+from keepstep.core.launch import MLFLOW_RUNS_VARIABLE, NO_RESTARTS_VARIABLE
 from keepstep.escaping import for_terminal
 from keepstep.exit_codes import EXIT_USAGE
 from keepstep.launcher.wrapping.context import (

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from torch.distributed.algorithms.join import Join
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
-from keepstep.core.job.protection.self_checks import LOOP
+from keepstep.core.failure_reports import LOOP
 from keepstep.model_aware.parallel import resets
 from keepstep.patching.pytorch import torch_patches
 from keepstep.worker.groups.status import ScriptPlace

@@ -32,7 +32,7 @@ from torch.jit import ScriptModule
 from torch.optim import Optimizer
 from torch.quasirandom import SobolEngine
 
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
+from keepstep.system.code_origin import CodeOrigin, origin_of
 from keepstep.worker.tensors import generators
 
 MAX_OBJECTS = 2000

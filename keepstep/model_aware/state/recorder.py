@@ -16,7 +16,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from keepstep.core.job.protection.self_checks import RECORD_CHECK
+from keepstep.core.failure_reports import RECORD_CHECK
 from keepstep.errors import UsageError, WireError
 from keepstep.model_aware.state import stateful
 from keepstep.model_aware.state.bindings import Bindings, unbind

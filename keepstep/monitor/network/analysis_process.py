@@ -20,7 +20,7 @@ from typing import IO
 from keepstep.core.network.summary import DOCUMENTS, Summary
 from keepstep.errors import KeepstepError, WireError
 from keepstep.monitor.network.documents import decode_summary, to_json
-from keepstep.wire.subprocesses import HelperProcess
+from keepstep.system.subprocesses import HelperProcess
 from keepstep.wire.transport.framing import read_frame, write_frame
 
 RESPONSE_TIMEOUT_S = 120.0

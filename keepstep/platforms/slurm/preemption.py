@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from keepstep import clock
 from keepstep.core.actions import FindPreemptible, PreemptMachine, ReturnMachine
 from keepstep.core.events import MachinePreempted, MachineReturned, PreemptibleFound, PreemptionEvent
-from keepstep.wire.subprocesses import run_program
+from keepstep.system.subprocesses import run_program
 
 COMMAND_TIMEOUT_S = 10.0
 FREE_TIMEOUT_S = 60.0  # allows for the preempted job's grace period

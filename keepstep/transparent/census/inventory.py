@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Set
 from itertools import chain
 from typing import Any
 
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
+from keepstep.system.code_origin import CodeOrigin, origin_of
 from keepstep.transparent.census import exemptions, objects
 from keepstep.transparent.census.objects import CensusKind, Probe
 from keepstep.transparent.census.watches import (

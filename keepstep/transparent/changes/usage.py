@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import CodeType, FrameType, FunctionType
 
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
+from keepstep.system.code_origin import CodeOrigin, origin_of
 from keepstep.transparent.changes.sources import SourceEdit
 from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.interpreter.liveness import ANY, live_names

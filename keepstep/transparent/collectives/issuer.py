@@ -14,7 +14,7 @@ from torch import Tensor
 
 from keepstep import clock
 from keepstep.errors import UsageError
-from keepstep.inputs.host_memory import has_room_for_copies
+from keepstep.system.host_memory import has_room_for_copies
 from keepstep.transparent.collectives.connections.agreement import Agreement
 from keepstep.transparent.collectives.connections.direct import DirectOperations, DirectRoute, DirectWork
 from keepstep.transparent.collectives.connections.dispatcher import Dispatcher

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 from keepstep.core.actions import ExpireTimeout
 from keepstep.core.events import ScriptFailed
-from keepstep.core.job.protection.self_checks import RECORD_CHECK
+from keepstep.core.failure_reports import RECORD_CHECK
 from keepstep.core.process_status import RANKS_MISSING
 from keepstep.exit_codes import EXIT_FAILED, EXIT_PEER_LOST
 from keepstep.transparent.collectives.connections.alignment import (

@@ -26,7 +26,7 @@ import time
 from torch.optim import Optimizer
 
 from keepstep import gpu_waits
-from keepstep.core.job.protection.self_checks import RECORD_CHECK
+from keepstep.core.failure_reports import RECORD_CHECK
 from keepstep.core.types import Generation, Lineage
 from keepstep.core.worker.commit import CommitEvent, RankCondition, next_condition
 from keepstep.core.worker.events import BlockEnded, StateAdopted

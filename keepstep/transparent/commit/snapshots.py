@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from keepstep.core.job.protection.self_checks import RECORD_CHECK
+from keepstep.core.failure_reports import RECORD_CHECK
 from keepstep.core.types import Lineage
 from keepstep.core.worker.commit import backs_off, may_skip_capture
 from keepstep.transparent import library_limits

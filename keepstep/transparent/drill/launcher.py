@@ -19,7 +19,7 @@ from pathlib import Path
 from keepstep import clock
 from keepstep.core.actions import StartDrill
 from keepstep.core.events import DrillFinished
-from keepstep.inputs.host_memory import read_host_memory
+from keepstep.system.host_memory import read_host_memory
 from keepstep.transparent import sandbox
 from keepstep.transparent.drill import room
 from keepstep.transparent.drill.outcome import LOG_NAME, MAX_OUTCOME_BYTES, DrillReport

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from keepstep.core.drill_budget import mebibytes
-from keepstep.inputs.host_memory import read_host_memory
+from keepstep.system.host_memory import read_host_memory
 
 # Of the headroom. A drill must give way before the agent deletes mirrors, which it does at a half.
 STOP_SHARE = 0.75

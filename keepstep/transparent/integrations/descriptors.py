@@ -18,9 +18,9 @@ from collections.abc import Callable
 from types import FrameType, ModuleType
 from typing import Any
 
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.patching.declarations import Adapter, Integration
 from keepstep.patching.patches import Patches
+from keepstep.system.code_origin import CodeOrigin, origin_of
 from keepstep.transparent.journal.outputs import output_tracker
 from keepstep.transparent.snapshot.rules import SnapshotRule, register_rule
 

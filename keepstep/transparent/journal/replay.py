@@ -19,7 +19,7 @@ import tempfile
 from collections.abc import Callable
 
 from keepstep.inputs.cache_paths import is_cache
-from keepstep.inputs.mounts import MAX_LINKS
+from keepstep.system.mounts import MAX_LINKS
 from keepstep.transparent.journal import callers, storage
 from keepstep.transparent.journal.markers import MarkerFiles, may_be_signal
 from keepstep.transparent.journal.operations import (

@@ -8,7 +8,7 @@ import stat
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from keepstep.inputs.mounts import LOCAL_TYPES, mount_types
+from keepstep.system.mounts import LOCAL_TYPES, mount_types
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.originals import files, posix
 

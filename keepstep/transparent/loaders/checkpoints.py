@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import get_worker_info
 
-from keepstep.inputs.host_memory import room_for_copies_bytes
+from keepstep.system.host_memory import room_for_copies_bytes
 from keepstep.transparent.loaders import cells
 from keepstep.transparent.loaders.detaching import (
     AttachingStorages,

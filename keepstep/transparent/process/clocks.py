@@ -14,9 +14,9 @@ from collections.abc import Callable, Mapping
 from types import FrameType
 from typing import Any, NamedTuple
 
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.patching.builtin_functions import implementation_of, redirect
 from keepstep.patching.imports import when_imported
+from keepstep.system.code_origin import CodeOrigin, origin_of
 from keepstep.transparent import notices
 from keepstep.transparent.process import cpython
 

@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Callable
 from typing import Any
 
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
+from keepstep.system.code_origin import CodeOrigin, origin_of
 
 _LOADING_MODULES = ("ctypes", "numpy.ctypeslib", "keepstep.patching.", __name__)
 # These only tune or observe the process and its GPU.

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from keepstep.core.state.launch import MODEL_AWARE, WARM_UP_BEGAN, WARM_UP_ENDED
+from keepstep.core.launch import MODEL_AWARE, WARM_UP_BEGAN, WARM_UP_ENDED
 from keepstep.transparent.process import script_environment
 from keepstep.worker.process import mode, output
 from keepstep.worker.session import rank_environment

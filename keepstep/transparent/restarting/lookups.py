@@ -14,8 +14,8 @@ from collections.abc import Collection, Iterator
 from types import CodeType
 from typing import Any, NamedTuple
 
-from keepstep.inputs.code_origin import CodeOrigin, library_folders, origin_by_name
 from keepstep.patching.patches import Patches
+from keepstep.system.code_origin import CodeOrigin, library_folders, origin_by_name
 from keepstep.transparent.sandbox import places
 from keepstep.transparent.sandbox.inputs.start_checkpoints import (
     has_checkpoint_name,

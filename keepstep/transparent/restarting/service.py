@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 
 from keepstep import clock
 from keepstep.core.events import RestartChecked, ScriptSaveFound
-from keepstep.core.state.launch import SCRIPT_SAVES_VARIABLE
+from keepstep.core.launch import SCRIPT_SAVES_VARIABLE
 from keepstep.core.types import ScriptSaves
 from keepstep.patching.patches import Patches
 from keepstep.transparent.checkpointing.own_checkpoints import count_updates

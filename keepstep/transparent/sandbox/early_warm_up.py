@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 
 from keepstep.exit_codes import EXIT_WARM_UP_STOPPED
-from keepstep.inputs.host_memory import read_host_memory
+from keepstep.system.host_memory import read_host_memory
 from keepstep.transparent.sandbox.network import guard
 from keepstep.transparent.sandbox.originals import files
 from keepstep.wire.memory.background import ThreadSetting, change_threads

@@ -9,7 +9,7 @@ import os
 import stat
 from collections.abc import Iterable
 
-from keepstep.inputs.mounts import MountGuard
+from keepstep.system.mounts import MountGuard
 from keepstep.transparent.sandbox import kernel
 from keepstep.transparent.sandbox.originals import posix
 

@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from keepstep.inputs.mounts import MAX_LINKS
+from keepstep.system.mounts import MAX_LINKS
 from keepstep.transparent.sandbox import kernel, paths
 from keepstep.transparent.sandbox.originals import posix
 

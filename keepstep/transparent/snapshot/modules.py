@@ -10,7 +10,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any, TypeVar
 
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
+from keepstep.system.code_origin import CodeOrigin, origin_of
 from keepstep.transparent.process import cpython
 from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.sandbox.inputs.locations import is_secret

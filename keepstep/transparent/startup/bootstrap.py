@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
+from keepstep.core.launch import BOOTSTRAP_VARIABLE
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.patching.imports import when_imported
 from keepstep.patching.patches import Patches

@@ -8,7 +8,7 @@ import sys
 import torch
 import torch.distributed as dist
 
-from keepstep.core.state.launch import SELF_TEST_FAILED
+from keepstep.core.failure_reports import SELF_TEST_FAILED
 from keepstep.worker.groups.backend_names import NcclRequest
 from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT
 from keepstep.worker.groups.nccl import ENVIRONMENT, NcclFabric

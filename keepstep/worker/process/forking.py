@@ -12,7 +12,7 @@ import sys
 from collections.abc import Mapping
 from typing import NamedTuple, NoReturn
 
-from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
+from keepstep.core.launch import BOOTSTRAP_VARIABLE
 from keepstep.wire.forking import MAX_DESCRIPTORS, MAX_MESSAGE_BYTES, ForkChannel, ForkOrder, socket_pair
 from keepstep.worker.process.script_runner import set_proc_cmdline
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT
+from keepstep.core.launch import MODEL_AWARE, TRANSPARENT
 from keepstep.errors import UsageError
 
 ALREADY_INITIALIZED = (

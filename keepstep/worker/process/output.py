@@ -19,7 +19,7 @@ from os import readlink  # the original, which the sandbox later replaces
 from typing import Any
 
 from keepstep.inputs.storage_errnos import FULL_ERRNOS
-from keepstep.wire.file_thread import FileThread
+from keepstep.system.file_thread import FileThread
 
 EXIT_WAIT_S = 300.0
 TOO_SLOW = "the storage was too slow"

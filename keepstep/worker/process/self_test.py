@@ -21,9 +21,9 @@ from typing import NamedTuple
 
 import torch
 
-from keepstep.core.state.launch import SELF_TEST_FAILED
-from keepstep.inputs.mounts import MountGuard
+from keepstep.core.failure_reports import SELF_TEST_FAILED
 from keepstep.inputs.storage_errnos import FULL_ERRNOS, outage_pattern
+from keepstep.system.mounts import MountGuard
 from keepstep.worker.process import torch_internals
 
 TIMEOUT_S = 240.0  # importing PyTorch from a shared file system can take minutes

@@ -28,7 +28,7 @@ from keepstep.core.events import (
     CheckpointWritten,
     SignalDeferred,
 )
-from keepstep.core.state.launch import CHANGE_PREFIX
+from keepstep.core.launch import CHANGE_PREFIX
 from keepstep.core.types import Generation, Lineage
 from keepstep.core.worker.events import StateAdopted
 from keepstep.core.worker.machine import WorkerMachine

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable
 
 from keepstep.core.events import SelfCheckFailed, SelfCheckPassed
-from keepstep.core.job.protection.self_checks import SCRIPT
+from keepstep.core.failure_reports import SCRIPT
 from keepstep.errors import UsageError
 
 # Consecutive successes after which a failed check counts as passed again.

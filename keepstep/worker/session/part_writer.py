@@ -10,7 +10,7 @@ from keepstep import clock
 from keepstep.checkpoint.background import BackgroundWriter, WriteResult, describe_error
 from keepstep.checkpoint.manifest import CheckpointError
 from keepstep.checkpoint.writer import CheckpointPart
-from keepstep.inputs.host_memory import has_room_for_copies, read_host_memory
+from keepstep.system.host_memory import has_room_for_copies, read_host_memory
 from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.process import overhead
 from keepstep.worker.session.session import Session

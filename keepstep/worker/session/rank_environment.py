@@ -21,10 +21,10 @@ from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
 from keepstep.core.devices import NO_GPU, gpu_name, visible_devices
-from keepstep.core.state.launch import NODE_STRIDES_VARIABLE
+from keepstep.core.launch import NODE_STRIDES_VARIABLE
 from keepstep.exit_codes import EXIT_RANK_READ
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.inputs.placement_variables import node_numbers
+from keepstep.system.code_origin import CodeOrigin, origin_of
 from keepstep.worker.process import local_rank
 from keepstep.worker.process.output import print_own
 

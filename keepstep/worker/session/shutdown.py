@@ -15,7 +15,7 @@ from typing import Any, NoReturn, TextIO
 from keepstep import clock
 from keepstep.core.actions import RefuseRetry
 from keepstep.core.events import ExceptionRaised, ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
-from keepstep.core.state.launch import TRANSPARENT
+from keepstep.core.launch import TRANSPARENT
 from keepstep.errors import REFUSED, ProtectionError, UsageError
 from keepstep.exit_codes import EXIT_HARDWARE, EXIT_PEER_LOST, EXIT_USAGE, EXIT_WARMUP_FAILED
 from keepstep.wire.signals import STACKS_SIGNAL

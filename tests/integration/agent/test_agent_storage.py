@@ -15,7 +15,7 @@ from keepstep.agent.rpc import MAX_CONCURRENT
 from keepstep.agent.workers import cleanup, log_storage, pool
 from keepstep.core.actions import KillWorker
 from keepstep.core.events import StorageFailed, WorkerExited, WorkerIdle, WorkerSuspected
-from keepstep.wire.event_loop import DaemonLoop
+from keepstep.system.event_loop import DaemonLoop
 from keepstep.wire.messages import Answer, Ask, Stop
 from tests.support.loop_calls import record_loop_calls
 from tests.unit.agent.control.test_failover import append_request

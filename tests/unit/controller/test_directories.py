@@ -16,7 +16,7 @@ from keepstep.core.actions import FindCheckpoints, RecordProgress
 from keepstep.core.checkpoints.types import CheckpointSpec, TrainingProgress
 from keepstep.core.directories import SECRET_VARIABLE, TRY_DIRECTORIES
 from keepstep.ledger import directory_trials
-from keepstep.wire.event_loop import DaemonLoop
+from keepstep.system.event_loop import DaemonLoop
 from keepstep.wire.messages import Ask, JobSpec
 
 

@@ -14,7 +14,7 @@ from keepstep.core.events import (
     WorkerIdle,
 )
 from keepstep.core.job.machine import JobConfig, JobMachine
-from keepstep.core.state.launch import BEFORE_INIT
+from keepstep.core.launch import BEFORE_INIT
 from tests.unit.core.harness import Job, of
 
 

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from keepstep.inputs.mounts import MAX_LINKS
 from keepstep.native.libraries import BUILD_COMMAND, EXTENSION, HOOKS
+from keepstep.system.mounts import MAX_LINKS
 from keepstep.transparent.sandbox import kernel, paths, shadow
 from keepstep.transparent.sandbox.libc.hooks import STATE_OFFSET
 from tests.support.needs import skip_or_fail

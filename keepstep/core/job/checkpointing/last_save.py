@@ -14,6 +14,7 @@ from dataclasses import replace
 from keepstep.core.actions import RescueCheckpoint, StayForCheckpoint
 from keepstep.core.causes import EndCause
 from keepstep.core.events import CheckpointOffered, StopRequested
+from keepstep.core.failure_reports import SCRIPT
 from keepstep.core.job.checkpointing import notice
 from keepstep.core.job.checkpointing.directory import settings
 from keepstep.core.job.checkpointing.memory_save import (
@@ -31,7 +32,7 @@ from keepstep.core.job.checkpointing.saving import (
     why_cannot_save,
 )
 from keepstep.core.job.protection.copies import has_state
-from keepstep.core.job.protection.self_checks import SCRIPT, why_check_fails
+from keepstep.core.job.protection.self_checks import why_check_fails
 from keepstep.core.job.restarts_in_place import can_restore, is_warming_up
 from keepstep.core.job.stopping import stop_workers
 from keepstep.core.state.checkpoints import EmergencySaveOffers, LastSave

@@ -12,9 +12,9 @@ from __future__ import annotations
 from keepstep.core.checkpoints.types import StoredCheckpoint, TrainingProgress
 from keepstep.core.events import OwnCheckpointChecked
 from keepstep.core.job.checkpointing.directory import settings
+from keepstep.core.launch import TRANSPARENT
 from keepstep.core.state.checkpoints import EarlyExit, ResumeChoice
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.types import Generation, OwnSavesSince
 
 

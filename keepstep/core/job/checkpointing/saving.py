@@ -6,14 +6,15 @@ from collections.abc import Sequence
 
 from keepstep.core.actions import CommitCheckpoint, DiscardCheckpoint, SaveCheckpoint
 from keepstep.core.events import CheckpointCommitted, CheckpointStarted, CheckpointWritten
+from keepstep.core.failure_reports import LOOP, SCRIPT
 from keepstep.core.job.checkpointing.directory import REPEAT_S, directory_node, settings
 from keepstep.core.job.checkpointing.interval import interval_s, retry_s
 from keepstep.core.job.launch.first_start import runs_unprotected
-from keepstep.core.job.protection.self_checks import LOOP, SCRIPT, why_check_fails, why_no_mode
+from keepstep.core.job.protection.self_checks import why_check_fails, why_no_mode
+from keepstep.core.launch import MODEL_AWARE
 from keepstep.core.origin import resume_clause
 from keepstep.core.state.checkpoints import LastSaveOutcome, Save, SaveRequest
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.core.state.protection.rehearsal import RehearsalStage
 from keepstep.core.text import size
 

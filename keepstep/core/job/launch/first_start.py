@@ -17,9 +17,10 @@ from keepstep.core.job.protection.script_restarts import (
     with_outcome,
 )
 from keepstep.core.job.protection.self_checks import why_no_mode
+from keepstep.core.launch import BEFORE_INIT
 from keepstep.core.process_status import blame_for_exit, describe_status, exit_code_of
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.launch import BEFORE_INIT, STEPS_UNKNOWN
+from keepstep.core.state.launch import STEPS_UNKNOWN
 from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import Place, Worker
 from keepstep.exit_codes import EXIT_USAGE

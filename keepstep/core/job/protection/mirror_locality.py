@@ -10,10 +10,10 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from keepstep.core.events import MirrorChanged
-from keepstep.core.overhead import overhead_of
+from keepstep.core.overhead import MIRROR_WINDOW_S, MIRROR_WINDOW_STEPS, overhead_of
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase
-from keepstep.core.state.protection.mirrors import MIRROR_WINDOW_S, MIRROR_WINDOW_STEPS, MoveProgress
+from keepstep.core.state.protection.mirrors import MoveProgress
 from keepstep.core.text import name_ranks, size
 
 GATHER_S = 1.0  # the ranks finish their measurements at about the same time

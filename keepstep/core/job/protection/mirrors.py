@@ -14,11 +14,12 @@ from dataclasses import replace
 from itertools import chain, islice
 
 from keepstep.core.events import AgentJoined, MirrorChanged
+from keepstep.core.failure_reports import SCRIPT
 from keepstep.core.job.protection.copies import writer_node
 from keepstep.core.job.protection.mirror_locality import advance_locality, note_delay
 from keepstep.core.job.protection.mirror_table import cost_line, mirror_summary
 from keepstep.core.job.protection.placement import NodePicker
-from keepstep.core.job.protection.self_checks import SCRIPT, is_unprotected, why_check_fails
+from keepstep.core.job.protection.self_checks import is_unprotected, why_check_fails
 from keepstep.core.job.protection.shared_mirrors import (
     advance_sharing,
     belongs_on_own_node,

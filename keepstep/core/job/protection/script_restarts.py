@@ -10,10 +10,10 @@ from __future__ import annotations
 import signal
 
 from keepstep.core.events import RestartChecked, ScriptSaveFound
+from keepstep.core.launch import MODEL_AWARE
 from keepstep.core.process_status import KEEPSTEP_EXITS, is_peer_error
 from keepstep.core.state.incident import EXCEPTION, NAN, SCRIPT_SAVES
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.core.state.membership import Worker
 from keepstep.core.state.recovery import DEFAULT_HEALTHY_S
 

@@ -13,20 +13,13 @@ from dataclasses import dataclass
 from itertools import islice
 
 from keepstep.core.events import FingerprintTaken, SelfCheckFailed, SelfCheckPassed
+from keepstep.core.failure_reports import LOOP, NODE_FILES, SCRIPT
 from keepstep.core.job.protection.replica_rules import fingerprint_seen
 from keepstep.core.job.protection.script_restarts import failure_outcome, with_outcome
 from keepstep.core.state.incident import RECOVERY_FAILED
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import STEPS_UNKNOWN
 from keepstep.core.text import counted
-
-STARTUP = "start-up"  # fails if a worker cannot be protected at all; see `keepstep.core.job.launch.fallback`
-RECORD_CHECK = "record"  # the rank has stored all that a replacement needs of it
-# These two checks turn protection off for every rank, whichever rank fails them.
-LOOP = "training loop"  # updates are made without a commit barrier
-SCRIPT = "script"  # the script did something that a recovery could not repeat
-# The agent cannot restore its directories. The rank's records are intact, so a recovery is still tried.
-NODE_FILES = "node files"
 
 _CONSEQUENCES = {
     NODE_FILES: "a recovery may need another node",

@@ -15,10 +15,10 @@ from keepstep.core.job.progress import advance_published
 from keepstep.core.job.retries.exceptions import charge_retry, why_retries_are_used_up
 from keepstep.core.job.retries.repeat import repeat_step, why_not_repeatable
 from keepstep.core.job.scheduling.migration import force_switch
+from keepstep.core.launch import MODEL_AWARE
 from keepstep.core.state.attempts import NanReports
 from keepstep.core.state.incident import NAN, REHEARSAL, SCRIPT_ERROR, WITHOUT_LOSS
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.core.text import numbers
 from keepstep.core.types import Generation
 from keepstep.exit_codes import EXIT_NAN

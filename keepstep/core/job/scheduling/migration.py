@@ -20,9 +20,10 @@ from keepstep.core.events import (
     MigrationSourceStopped,
     MigrationTargetReady,
 )
+from keepstep.core.failure_reports import LOOP, RECORD_CHECK, SCRIPT
 from keepstep.core.job.broadcast import announce, start_generation
 from keepstep.core.job.protection.placement import group_of, target_for, vacancies
-from keepstep.core.job.protection.self_checks import LOOP, RECORD_CHECK, SCRIPT, why_check_fails
+from keepstep.core.job.protection.self_checks import why_check_fails
 from keepstep.core.job.scheduling.backfill import describe_evictions, reclaim, reclaim_slot
 from keepstep.core.job.scheduling.node_groups import (
     OpenSlot,

@@ -11,9 +11,6 @@ from keepstep.core.events import MirrorChanged
 from keepstep.core.overhead import OverheadTimed
 
 ABOUT = "mirrors"  # `about` value of the ledger note that stores changed mirrors
-# Workers sum their waits over windows that have both. In six steps, a mirror renews each of its bases.
-MIRROR_WINDOW_STEPS = 6
-MIRROR_WINDOW_S = 5.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -18,7 +18,7 @@ from keepstep.monitor.network.encoding import MAX_MESSAGE_BYTES
 from keepstep.monitor.network.messages import ProbedNetwork
 from keepstep.monitor.network.probing.frames import HEADER, FrameKind, frame
 from keepstep.monitor.network.probing.packets import derive_key
-from keepstep.wire.subprocesses import HelperProcess
+from keepstep.system.subprocesses import HelperProcess
 
 ANSWER_DEADLINE_S = 15.0
 EXIT_DEADLINE_S = 2.0

@@ -20,11 +20,11 @@ from keepstep.core.devices import visible_devices
 from keepstep.core.events import SignalSeen
 from keepstep.core.process_status import is_contained_error
 from keepstep.errors import in_short
-from keepstep.inputs.host_memory import read_host_memory
 from keepstep.monitor.readers import FileLines
 from keepstep.monitor.source import NotHereError, Place, one_line
 from keepstep.monitor.sources.kernel import KMSG, KernelSource
 from keepstep.monitor.sources.nvml import NvmlSource
+from keepstep.system.host_memory import read_host_memory
 from keepstep.tools.doctor.gpu.machine import Wait, usable_cpus
 from keepstep.tools.doctor.gpu.node_results import PEER_ERROR, XID_SOURCES, GpuEvent, NodeReport
 from keepstep.tools.doctor.gpu.time_limit import POLL_S

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from keepstep import __version__
 from keepstep.agent.logs.redact import Redactor
-from keepstep.inputs.cgroups import own_cgroups
+from keepstep.system.cgroups import own_cgroups
 
 COMMANDS_S = 20.0
 

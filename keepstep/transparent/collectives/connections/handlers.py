@@ -6,7 +6,7 @@ import ast
 import linecache
 from types import FrameType
 
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
+from keepstep.system.code_origin import CodeOrigin, origin_of
 
 
 def may_catch_error(frame: FrameType | None) -> bool:

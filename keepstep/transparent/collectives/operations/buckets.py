@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from keepstep import gpu_waits
-from keepstep.inputs.host_memory import has_room_for_copies
+from keepstep.system.host_memory import has_room_for_copies
 from keepstep.worker.process.cuda_graphs import select_gpu
 from keepstep.worker.tensors.checksums import as_bytes
 

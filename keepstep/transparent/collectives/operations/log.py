@@ -20,8 +20,8 @@ from typing import Any
 import torch
 
 from keepstep import gpu_waits
-from keepstep.inputs.host_memory import read_host_memory
 from keepstep.inputs.quantities import QuantityError, size_bytes
+from keepstep.system.host_memory import read_host_memory
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.operations.buckets import BucketResult
 from keepstep.transparent.collectives.operations.calls import CollectiveCall

@@ -24,7 +24,7 @@ from typing import NamedTuple
 import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
+from keepstep.system.code_origin import CodeOrigin, origin_of
 from keepstep.transparent.collectives.operations.log import LIMIT_VARIABLE
 from keepstep.transparent.problems import Problem
 from keepstep.worker.process.errors.error_origin import at_script_line

@@ -10,7 +10,7 @@ import os
 import time
 from typing import Any, NamedTuple
 
-from keepstep.core.state.launch import MLFLOW_RUNS_VARIABLE
+from keepstep.core.launch import MLFLOW_RUNS_VARIABLE
 from keepstep.patching.patches import Patches
 from keepstep.transparent import notices, sandbox
 from keepstep.transparent.integrations.mlflow.private_store import default_name

@@ -9,10 +9,10 @@ from collections.abc import Callable
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from typing import Any
 
-from keepstep.core.state.launch import MODEL_AWARE
+from keepstep.core.launch import MODEL_AWARE
 from keepstep.core.worker.input_policy import FileChange
-from keepstep.inputs.code_origin import CodeOrigin, is_runtime_code, origin_of
 from keepstep.patching.patches import Patches
+from keepstep.system.code_origin import CodeOrigin, is_runtime_code, origin_of
 from keepstep.transparent.sandbox.inputs.known import KnownInputs
 from keepstep.transparent.sandbox.inputs.reads import InputReads
 from keepstep.transparent.sandbox.inputs.record import InputFile, InputKind, unpack

@@ -7,7 +7,7 @@ import os
 import sys
 from types import ModuleType
 
-from keepstep.inputs.code_origin import CodeOrigin, is_runtime_code, origin_of
+from keepstep.system.code_origin import CodeOrigin, is_runtime_code, origin_of
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.inputs.comparison import InputCheck, InputFinding

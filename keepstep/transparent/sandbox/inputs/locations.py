@@ -10,7 +10,7 @@ import re
 import sys
 
 from keepstep.inputs.cache_paths import is_cache
-from keepstep.inputs.code_origin import library_folders
+from keepstep.system.code_origin import library_folders
 from keepstep.transparent.sandbox import paths, places
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.worker.process.inputs.setup_inputs import is_in_secrets

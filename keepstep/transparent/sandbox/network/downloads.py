@@ -15,7 +15,7 @@ import sys
 import traceback
 from collections.abc import Sequence
 
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
+from keepstep.system.code_origin import CodeOrigin, origin_of
 
 
 class CallerRole(enum.Enum):

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, UntypedStorage
 
-from keepstep.inputs.host_memory import room_for_copies_bytes
+from keepstep.system.host_memory import room_for_copies_bytes
 from keepstep.worker.process.cuda_graphs import select_gpu, side_stream
 from keepstep.worker.tensors.buffers import host_memory
 from keepstep.worker.tensors.checksums import checksums

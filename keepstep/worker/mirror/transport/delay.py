@@ -7,8 +7,7 @@ from collections import deque
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from keepstep.core.overhead import overhead_of
-from keepstep.core.state.protection.mirrors import MIRROR_WINDOW_S, MIRROR_WINDOW_STEPS
+from keepstep.core.overhead import MIRROR_WINDOW_S, MIRROR_WINDOW_STEPS, overhead_of
 
 MIRROR_DELAY_PERCENT = 5
 LASTING_WINDOWS = 4

@@ -13,7 +13,7 @@ from torch import Tensor
 from keepstep import clock
 from keepstep.core.text import size
 from keepstep.core.types import Lineage
-from keepstep.inputs.host_memory import has_room_for_copies
+from keepstep.system.host_memory import has_room_for_copies
 from keepstep.worker.mirror.rebuild_plans import INDEX_KEY
 from keepstep.worker.mirror.transport.bodies import Body, HostBody
 from keepstep.worker.mirror.transport.client import Entry, MirrorClient, MirrorWriter

@@ -9,8 +9,8 @@ from types import FrameType, ModuleType, TracebackType
 
 import torch
 
-from keepstep.core.state.launch import GROUP_SETUP_FAILED
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
+from keepstep.core.failure_reports import GROUP_SETUP_FAILED
+from keepstep.system.code_origin import CodeOrigin, origin_of
 
 # These forward a call for the script, so their exceptions would also be raised without Keepstep. So does every
 # wrapper of a library function, which by convention holds that function in a variable of this name.

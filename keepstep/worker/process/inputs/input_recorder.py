@@ -14,12 +14,12 @@ from collections.abc import Iterator, Sequence
 from types import FrameType, ModuleType
 from typing import Any
 
-from keepstep.core.state.launch import MODEL_AWARE, RECORD_INPUTS_VARIABLE, TRANSPARENT
+from keepstep.core.launch import MODEL_AWARE, RECORD_INPUTS_VARIABLE, TRANSPARENT
 from keepstep.inputs.cache_paths import is_cache
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.inputs.placement_variables import PLACEMENT_NAME
 from keepstep.inputs.secret_values import conceal
 from keepstep.patching.patches import Patches
+from keepstep.system.code_origin import CodeOrigin, origin_of
 from keepstep.worker.process import mode
 from keepstep.worker.process.inputs import setup_inputs
 from keepstep.worker.process.inputs.setup_inputs import CONFIGURATION_SUFFIXES, GENERATED, SetupInputs

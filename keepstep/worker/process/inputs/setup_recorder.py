@@ -12,10 +12,10 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from keepstep.core.state.launch import MODEL_AWARE
-from keepstep.inputs.code_origin import library_folders
+from keepstep.core.launch import MODEL_AWARE
 from keepstep.patching.builtin_functions import unredirected
 from keepstep.patching.patches import Patches
+from keepstep.system.code_origin import library_folders
 from keepstep.worker.process import mode
 
 WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC

@@ -22,8 +22,8 @@ from keepstep.core.events import (
     Resumed,
     StateReceived,
 )
+from keepstep.core.failure_reports import RESTORE_CRASHED
 from keepstep.core.repeated_step import StepComparison
-from keepstep.core.state.recovery import RESTORE_CRASHED
 from keepstep.core.types import Course, Generation, Vote
 from keepstep.core.worker.events import (
     CollectiveFailed,

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 from keepstep import clock
 from keepstep.core.events import SelfCheckFailed
-from keepstep.core.job.protection.self_checks import STARTUP
+from keepstep.core.failure_reports import STARTUP
 from keepstep.errors import UsageError
 from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.process.errors import error_classifier

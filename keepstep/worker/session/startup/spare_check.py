@@ -20,7 +20,7 @@ from keepstep import clock
 from keepstep.core.events import SpareChecked
 from keepstep.core.faults import CheckFault
 from keepstep.exit_codes import EXIT_CHECK_FAILED
-from keepstep.inputs.host_memory import read_host_memory
+from keepstep.system.host_memory import read_host_memory
 
 if TYPE_CHECKING:
     from keepstep.worker.session.session import Session

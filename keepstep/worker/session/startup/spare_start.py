@@ -22,8 +22,8 @@ from typing import Any, NoReturn
 from keepstep.core.actions import Announce, AssignGpus, Prepare, Release
 from keepstep.core.devices import NO_GPU
 from keepstep.core.events import SelfCheckFailed, StorageFailed, WorkerIdle
-from keepstep.core.job.protection.self_checks import STARTUP
-from keepstep.core.state.launch import BEFORE_INIT, IDENTITY_PIPE_VARIABLE
+from keepstep.core.failure_reports import STARTUP
+from keepstep.core.launch import BEFORE_INIT, IDENTITY_PIPE_VARIABLE
 from keepstep.core.types import Generation
 from keepstep.errors import WireError
 from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED, EXIT_RANK_READ

@@ -10,7 +10,7 @@ import pytest
 from keepstep.agent.control import client
 from keepstep.agent.control.client import _descriptor, unacknowledged
 from keepstep.errors import ProtectionError
-from keepstep.wire.event_loop import DaemonLoop
+from keepstep.system.event_loop import DaemonLoop
 from tests.support.pauses import pausable
 from tests.support.waiting import wait_until
 

@@ -10,7 +10,7 @@ import pytest
 from keepstep.agent.config import ConsoleLine
 from keepstep.agent.logs import console as module
 from keepstep.agent.logs.console import HIDDEN_STDOUT, WorkerConsole, parse_streams, readable
-from keepstep.core.state.launch import WARM_UP_BEGAN, WARM_UP_ENDED
+from keepstep.core.launch import WARM_UP_BEGAN, WARM_UP_ENDED
 from keepstep.errors import UsageError
 
 

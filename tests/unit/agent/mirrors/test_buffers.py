@@ -4,7 +4,7 @@ import pytest
 
 from keepstep.agent.mirrors.buffers import BufferRefusedError
 from keepstep.agent.mirrors.store import MirrorStore
-from keepstep.inputs.host_memory import HostMemory
+from keepstep.system.host_memory import HostMemory
 from keepstep.wire.mirrors import MirrorEntry
 
 MIB = 1 << 20

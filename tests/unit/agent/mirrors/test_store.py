@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from keepstep.agent.mirrors.store import MirrorStore, RejectedError
-from keepstep.inputs.host_memory import HostMemory
+from keepstep.system.host_memory import HostMemory
 from keepstep.wire.mirrors import MirrorEntry
 
 MIB, GIB = 1 << 20, 1 << 30

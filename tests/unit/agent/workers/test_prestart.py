@@ -15,7 +15,7 @@ from keepstep.agent.workers.log_files import log_path
 from keepstep.agent.workers.log_storage import LogStorage
 from keepstep.agent.workers.prestart import PrestartedProcess
 from keepstep.agent.workers.process import Process
-from keepstep.inputs.host_memory import HostMemory
+from keepstep.system.host_memory import HostMemory
 from tests.support.waiting import wait_until_async
 
 WAIT_S = 60.0

@@ -15,8 +15,8 @@ from keepstep.core.events import (
     SelfCheckFailed,
     WorkerIdle,
 )
+from keepstep.core.failure_reports import SCRIPT, STARTUP
 from keepstep.core.job.machine import JobConfig, JobMachine
-from keepstep.core.job.protection.self_checks import SCRIPT, STARTUP
 from tests.unit.core.accounting.test_guarantee import only
 from tests.unit.core.cluster import gpu_cluster
 from tests.unit.core.harness import Job, report_failure

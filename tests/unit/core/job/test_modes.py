@@ -16,9 +16,9 @@ from keepstep.core.events import (
     WorkerFinished,
     WorkerIdle,
 )
+from keepstep.core.failure_reports import STARTUP
 from keepstep.core.job.machine import JobConfig, JobMachine
-from keepstep.core.job.protection.self_checks import STARTUP
-from keepstep.core.state.launch import BEFORE_INIT
+from keepstep.core.launch import BEFORE_INIT
 from keepstep.exit_codes import EXIT_USAGE
 from tests.unit.core.harness import Job, of
 from tests.unit.core.transparent_job import (

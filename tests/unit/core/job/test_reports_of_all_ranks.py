@@ -8,7 +8,7 @@ import pytest
 
 from keepstep.core.actions import Persist
 from keepstep.core.events import RecoveryAssumed, SelfCheckFailed, SelfCheckPassed, WorkerExited, WorkerIdle
-from keepstep.core.state.launch import BEFORE_INIT
+from keepstep.core.launch import BEFORE_INIT
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
 from tests.support.work import lines_run
 from tests.unit.core.harness import Job, of

@@ -16,7 +16,8 @@ from keepstep.core.events import (
     StateReceived,
     WorkerSuspected,
 )
-from keepstep.core.job.protection.self_checks import NODE_FILES, protection
+from keepstep.core.failure_reports import NODE_FILES
+from keepstep.core.job.protection.self_checks import protection
 from keepstep.core.state.incident import announced_after_s, incident_from_body
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE, EXIT_SANDBOX_REMOVED, EXIT_WARMUP_FAILED
 from keepstep.ledger.incidents import IncidentIndex, labeled_phases

@@ -9,12 +9,12 @@ from torch import nn
 
 from keepstep.checkpoint import writer
 from keepstep.core.types import Lineage
-from keepstep.inputs import host_memory
-from keepstep.inputs.host_memory import HostMemory
 from keepstep.ledger import checkpoints
 from keepstep.model_aware.checkpointing.checkpointer import Checkpointer
 from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.state.registry import Protected
+from keepstep.system import host_memory
+from keepstep.system.host_memory import HostMemory
 from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.worker.session.checks import Checks
 from keepstep.worker.tensors.fingerprint import digests

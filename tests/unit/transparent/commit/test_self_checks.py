@@ -9,7 +9,7 @@ from keepstep.core.events import (
     RecoveryInexact,
     SelfCheckFailed,
 )
-from keepstep.core.job.protection.self_checks import RECORD_CHECK
+from keepstep.core.failure_reports import RECORD_CHECK
 from keepstep.core.worker.commit import RankCondition
 from keepstep.transparent.commit.self_checks import COMMUNICATES_LATE, FIRST_COMMUNICATION
 from keepstep.transparent.problems import REPLICA_CHECK, Problem

@@ -12,7 +12,7 @@ import torch
 
 from keepstep.agent.mirrors.store import EVICT_SHARE
 from keepstep.core.actions import StartDrill
-from keepstep.inputs.host_memory import HostMemory
+from keepstep.system.host_memory import HostMemory
 from keepstep.transparent.collectives.tap import Traffic
 from keepstep.transparent.drill import case, launcher, mirror_copy, outcome, room, source
 from keepstep.transparent.drill.recording import CollectiveRecorder

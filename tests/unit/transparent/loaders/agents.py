@@ -5,7 +5,7 @@ import time
 
 from keepstep.agent.mirrors.server import MirrorServer
 from keepstep.agent.mirrors.store import MirrorStore
-from keepstep.inputs.host_memory import HostMemory
+from keepstep.system.host_memory import HostMemory
 from keepstep.transparent.loaders import copies
 from keepstep.worker.backup.buffers import BufferClient
 from keepstep.worker.process.connections.agent_client import Identity

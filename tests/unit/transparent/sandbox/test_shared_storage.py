@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.inputs import mounts
+from keepstep.system import mounts
 from tests.unit.transparent.sandbox.conftest import Site
 
 pytestmark = pytest.mark.slow

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.agent.workers.environment import WorkerPlacement, command_line, starter_command_line
-from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
+from keepstep.core.launch import BOOTSTRAP_VARIABLE
 from keepstep.patching.imports import when_imported
 from keepstep.wire.messages import JobSpec
 

@@ -4,8 +4,8 @@ import contextlib
 
 import pytest
 
-from keepstep.inputs import host_memory
-from keepstep.inputs.host_memory import HostMemory
+from keepstep.system import host_memory
+from keepstep.system.host_memory import HostMemory
 from keepstep.worker.mirror.transport import uplink
 from keepstep.worker.mirror.transport.bodies import LARGE_BYTES
 from keepstep.worker.mirror.transport.staging import Stager

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.slow
 
 SETUP = """
 import atexit, os, resource, threading
-from keepstep.wire import file_thread
+from keepstep.system import file_thread
 from keepstep.worker.process import output
 output.tolerate_full_disk()
 output.write_in_background(worker=3)

@@ -6,7 +6,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from keepstep.core.state.recovery import RESTORE_CRASHED
+from keepstep.core.failure_reports import RESTORE_CRASHED
 from keepstep.worker.groups.cuda_group import CommunicatorSetupError
 from keepstep.worker.session.recovery.recovery_steps import attempt, reporting_own_errors
 from keepstep.worker.tensors.tensors import dtype_named

@@ -15,7 +15,7 @@ import torch
 
 from keepstep.client.step_reports import HEADER_FIELDS
 from keepstep.errors import UsageError
-from keepstep.wire import file_thread
+from keepstep.system import file_thread
 from keepstep.worker.process import output
 from keepstep.worker.session.reports import ReportWriter
 from tests.support.step_reports import read_reports

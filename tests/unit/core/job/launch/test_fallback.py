@@ -8,8 +8,7 @@ import pytest
 
 from keepstep.core.actions import EndJob, KillWorker, StartWorker
 from keepstep.core.events import FailureReported, ModeChosen, SelfCheckFailed, WorkerIdle
-from keepstep.core.job.protection.self_checks import STARTUP
-from keepstep.core.state.launch import GROUP_SETUP_FAILED
+from keepstep.core.failure_reports import GROUP_SETUP_FAILED, STARTUP
 from keepstep.exit_codes import EXIT_UNPROTECTED
 from tests.unit.core.checkpointing_job import CheckpointingJob, stored
 from tests.unit.core.harness import of

@@ -8,7 +8,7 @@ from keepstep.client.views.status import progress_line, summary_lines
 from keepstep.core.actions import Announce, EndJob, KillWorker, Persist, StartWorker
 from keepstep.core.events import AgentJoined, WorkerExited, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
-from keepstep.core.state.launch import BEFORE_INIT
+from keepstep.core.launch import BEFORE_INIT
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.status import live_status
 from tests.unit.core.harness import Job, of

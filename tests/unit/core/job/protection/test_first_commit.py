@@ -10,7 +10,8 @@ from keepstep.core.actions import EndJob, KillWorker, Persist
 from keepstep.core.events import AgentJoined, BackwardPassesCounted, ModeChosen, Progressed, WorkerIdle
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.job.protection.first_commit import NOTICE_AFTER_S
-from keepstep.core.state.launch import MODEL_AWARE, STEPS_UNKNOWN, TRANSPARENT
+from keepstep.core.launch import MODEL_AWARE, TRANSPARENT
+from keepstep.core.state.launch import STEPS_UNKNOWN
 from tests.unit.core.harness import Job, of, started
 
 

@@ -30,10 +30,10 @@ from keepstep.core.events import (
     WorkerIdle,
     WorkerSuspected,
 )
+from keepstep.core.failure_reports import SCRIPT
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.job.protection.replica_rules import past_replicas
-from keepstep.core.job.protection.self_checks import SCRIPT
-from keepstep.core.state.launch import TRANSPARENT
+from keepstep.core.launch import TRANSPARENT
 from keepstep.core.types import StatePart
 from keepstep.wire.deltas import apply_change, change_between
 from tests.unit.core.cluster import answer, cluster, place, stay_silent

@@ -6,7 +6,7 @@ import pytest
 
 from keepstep.core.actions import EndJob, SetProtected
 from keepstep.core.events import FailureReported, FingerprintTaken, SelfCheckFailed, SelfCheckPassed
-from keepstep.core.job.protection.self_checks import SCRIPT
+from keepstep.core.failure_reports import SCRIPT
 from tests.unit.core.harness import Job, of, training
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from keepstep.core.actions import EndJob
 from keepstep.core.events import FingerprintTaken, SelfCheckFailed, WorkerFinished
-from keepstep.core.job.protection.self_checks import STARTUP
+from keepstep.core.failure_reports import STARTUP
 from keepstep.exit_codes import EXIT_UNPROTECTED
 from tests.unit.core import harness, transparent_job
 from tests.unit.core.harness import Job, of

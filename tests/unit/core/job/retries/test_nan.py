@@ -7,7 +7,7 @@ import pytest
 from keepstep.core.accounting.classify import Cause
 from keepstep.core.actions import EndJob, RescueCheckpoint
 from keepstep.core.events import ModeChosen, SelfCheckFailed, StepRejected, StopRequested
-from keepstep.core.job.protection.self_checks import STARTUP
+from keepstep.core.failure_reports import STARTUP
 from keepstep.core.job.retries.exceptions import BUDGET_PERIOD_S, MAX_RETRIES
 from keepstep.exit_codes import EXIT_NAN, EXIT_USAGE
 from tests.unit.core.accounting.test_guarantee import only

@@ -6,7 +6,7 @@ import pytest
 
 from keepstep.core.actions import EndJob, KillWorker
 from keepstep.core.events import FailureReported
-from keepstep.core.state.recovery import RESTORE_CRASHED
+from keepstep.core.failure_reports import RESTORE_CRASHED
 from tests.unit.core import harness, transparent_job
 from tests.unit.core.harness import Job, of, report_failure
 from tests.unit.core.job.scheduling.test_migration import cluster, prepare, ready, vote

@@ -16,7 +16,7 @@ from keepstep.core.events import (
     StateDescribed,
     WorkerSuspected,
 )
-from keepstep.core.job.protection.self_checks import SCRIPT
+from keepstep.core.failure_reports import SCRIPT
 from keepstep.core.timeouts import TimeoutEffect
 from tests.unit.core.checkpointing_job import CheckpointingJob
 from tests.unit.core.harness import of, report_failure, report_plan

@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import nn
 
-from keepstep.inputs import host_memory
-from keepstep.inputs.host_memory import HostMemory
+from keepstep.system import host_memory
+from keepstep.system.host_memory import HostMemory
 from keepstep.transparent.tensors import NoReplica
 from keepstep.transparent.tensors.serving import interception, retention
 from keepstep.transparent.tensors.storages import memory

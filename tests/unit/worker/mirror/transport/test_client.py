@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from keepstep.errors import WireError
-from keepstep.inputs.host_memory import HostMemory
+from keepstep.system.host_memory import HostMemory
 from keepstep.wire.transport import handshake, listener
 from keepstep.wire.transport.address import parse_address
 from keepstep.worker.mirror.transport import client as client_module

@@ -11,7 +11,7 @@ import pytest
 import torch
 import yaml
 
-from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT
+from keepstep.core.launch import MODEL_AWARE, TRANSPARENT
 from keepstep.patching.patches import Patches
 from keepstep.worker.process import mode
 from keepstep.worker.process.inputs import input_recorder, setup_inputs

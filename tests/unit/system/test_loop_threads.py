@@ -9,12 +9,12 @@ import threading
 
 import pytest
 
-from keepstep.wire.event_loop import MAX_THREADS_PER_FUNCTION, DaemonLoop, outcome_of, result_within
+from keepstep.system.event_loop import MAX_THREADS_PER_FUNCTION, DaemonLoop, outcome_of, result_within
 from tests.support.waiting import wait_until_async
 
 NEVER_RETURNS = """
 import asyncio, threading
-from keepstep.wire import event_loop
+from keepstep.system import event_loop
 event_loop.EXIT_WAIT_S = 0.01
 with asyncio.Runner(loop_factory=event_loop.DaemonLoop) as runner:
     runner.run(event_loop.result_within(0.1, threading.Event().wait))

@@ -17,7 +17,7 @@ from collections.abc import Collection, Sequence
 from concurrent.futures import Future
 from typing import IO, Any
 
-from keepstep.wire.event_loop import call_into, in_background, outcome_of
+from keepstep.system.event_loop import call_into, in_background, outcome_of
 
 KILL_WAIT_S = 2.0
 

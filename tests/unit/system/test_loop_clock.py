@@ -7,7 +7,7 @@ import time
 import pytest
 
 from keepstep import clock
-from keepstep.wire.event_loop import DaemonLoop
+from keepstep.system.event_loop import DaemonLoop
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ import json
 import pytest
 
 import keepstep
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
+from keepstep.system.code_origin import CodeOrigin, origin_of
 
 
 @pytest.mark.parametrize(

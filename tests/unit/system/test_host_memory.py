@@ -2,7 +2,7 @@
 
 import pytest
 
-from keepstep.inputs.host_memory import HostMemory, read_host_memory
+from keepstep.system.host_memory import HostMemory, read_host_memory
 
 MEMINFO = {"proc/meminfo": "MemTotal: 1000 kB\nMemAvailable: 800 kB\nHugePages_Total: 0\n"}
 V2_LIMIT_ON_ANCESTOR = {

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from keepstep.inputs.cgroups import own_cgroups
+from keepstep.system.cgroups import own_cgroups
 
 HEADROOM_SHARE = 0.1
 MIN_HEADROOM_BYTES, MAX_HEADROOM_BYTES = 256 << 20, 32 << 30

@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, TypeVar, TypeVarTuple
 
 from keepstep import clock
-from keepstep.wire.file_thread import FileThread
+from keepstep.system.file_thread import FileThread
 
 MAX_THREADS_PER_FUNCTION = 16
 EXIT_WAIT_S = 5.0

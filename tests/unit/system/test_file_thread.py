@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from keepstep import clock
-from keepstep.wire import file_thread
-from keepstep.wire.file_thread import FileThread
+from keepstep.system import file_thread
+from keepstep.system.file_thread import FileThread
 
 LONG_S = 3600.0  # a caller that waits for this long fails by the test's timeout
 pytestmark = pytest.mark.timeout(60)
