@@ -1,7 +1,9 @@
 """For each target on the command line: remove it in a forked process, install Keepstep's hooks there, and train."""
 
 import contextlib
+import ctypes
 import functools
+import gc
 import importlib
 import importlib.util
 import inspect
@@ -46,17 +48,25 @@ class Missing:
         raise AttributeError
 
 
+def assign(owner, name, value):
+    try:
+        setattr(owner, name, value)
+    except TypeError:  # an immutable class
+        gc.get_referents(vars(owner))[0][name] = value
+        ctypes.pythonapi.PyType_Modified(ctypes.py_object(owner))
+
+
 @contextlib.contextmanager
 def removed(target):
     """A release that lacks the target would not call it either, so it returns before the library is used."""
     owner, name = locate(target)
     value = inspect.getattr_static(owner, name)
     if isinstance(owner, type):
-        setattr(owner, name, Missing())
+        assign(owner, name, Missing())
     else:
         delattr(owner, name)
     yield
-    setattr(owner, name, value)
+    assign(owner, name, value)
 
 
 def check(integration, adapter, target):
