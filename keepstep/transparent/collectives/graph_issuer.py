@@ -140,7 +140,7 @@ class GraphIssuer:
         work.reached = stream.record_event()
         # The launch blocks on a full queue, so the work is tracked first.
         fabric.may_hold_unsent_data = True
-        fabric.note_launch(work, calls[0].route.inner)
+        fabric.note_launch(work, id(calls[0].route.inner))
         for route, name, output_bytes in calls:
             positions = []
             # A receive that stays open until the graph ends would look like a wait for its sender.

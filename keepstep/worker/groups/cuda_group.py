@@ -97,6 +97,7 @@ class NcclGroup:
         self._timeout = OPERATION_TIMEOUT
         self.has_pair_communicators = True
         self.backend: Any = None  # has the communicator of all ranks
+        self._id = id(self)  # each launch needs it
         self.in_rendezvous = False
         self.rendezvous_count = 0
         self.connecting = False
@@ -241,7 +242,7 @@ class NcclGroup:
         except RuntimeError:
             fabric.check_device()
             raise
-        fabric.note_launch(work, self)
+        fabric.note_launch(work, self._id)
         return work
 
     def launch_untracked(self, call: RawCall) -> Any:
@@ -374,7 +375,7 @@ class NcclGroup:
         for call in calls:
             call.work.native, call.work.reached = native, reached
             call.work.is_message = call.name in _MESSAGES
-            self._fabric.note_launch(call.work, self)
+            self._fabric.note_launch(call.work, self._id)
             if call.name not in (*_MESSAGES, *_ROOTED):
                 self._connected_operations.add(call.name)
         if may_connect:

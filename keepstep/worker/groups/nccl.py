@@ -187,8 +187,8 @@ class NcclFabric(GlooFabric):
 
     # ---- progress -------------------------------------------------------------------------------
 
-    def note_launch(self, work: DeviceWork, group: object) -> None:
-        self._launched[work] = id(group)
+    def note_launch(self, work: DeviceWork, group_id: int) -> None:
+        self._launched[work] = group_id
 
     def is_connecting(self) -> bool:
         """Return whether a communicator is being created, or waits for its members."""

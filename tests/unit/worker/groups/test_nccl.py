@@ -80,7 +80,7 @@ def test_group_that_blocks_the_gpu_is_aborted_after_the_others(monkeypatch: pyte
         for value in (False, True)
     ]
     for work, group in zip(works, fabric.groups, strict=True):
-        fabric.note_launch(work, group)
+        fabric.note_launch(work, id(group))
     fabric.sample_collectives()
     fabric.abort_communicators(5.0, 5.0)
     assert [name for name, _, _ in events.mock_calls] == ["sleep", "queued.abort", "sleep", "blocking.abort"]
