@@ -69,9 +69,10 @@ class CopySchedule:
         if unsaved_s < max(MIN_WORK_S, self._background_s) or (self._sender and self._sender.is_alive()):
             return False
         pause_s = max(self._stall_s / STALL_SHARE, self._background_s / BACKGROUND_SHARE)
-        elapsed_s = time.monotonic() - self._saved_s
+        position_s = (time.monotonic() - self._saved_s) / self._positions
+        # Positions with at least this period lie a pause apart, which bounds the rate of saves.
         period = position & -position or math.inf
-        return elapsed_s >= pause_s and period * elapsed_s / self._positions >= pause_s
+        return period * position_s >= pause_s
 
     def charge(self, started_s: float) -> None:
         """Count a capture that began at this reading of `time.monotonic`, whether it has succeeded or not."""

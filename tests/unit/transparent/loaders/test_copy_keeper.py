@@ -2,6 +2,7 @@
 
 import contextlib
 import types
+from itertools import pairwise
 
 import pytest
 
@@ -31,6 +32,13 @@ def test_pauses_follow_the_measured_cost(monkeypatch, stall_s):
     steps = saved_steps(monkeypatch, stall_s)[2:]
     share = stall_s * (len(steps) - 1) / ((steps[-1] - steps[0]) * STEP_S)
     assert copies.STALL_SHARE / 2 < share <= copies.STALL_SHARE
+
+
+@pytest.mark.parametrize("first", [1, 20, 50, 90])
+def test_saves_are_never_further_apart_than_twice_the_pause(monkeypatch, first):
+    """The first saves fall between the later ones' positions, and must not make the loader skip one of those."""
+    steps = saved_steps(monkeypatch, 0.16, first=first)
+    assert max(later - step for step, later in pairwise(steps)) * STEP_S < 2 * 0.16 / copies.STALL_SHARE
 
 
 def test_ranks_with_other_costs_and_starts_stall_the_job_no_more_often(monkeypatch):
