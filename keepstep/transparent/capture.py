@@ -222,7 +222,8 @@ class ScriptState:
         external_resources.before_restore()
         self.tensors.restore.begin_restore(state.tensors, point.optimizer, final=final)
         try:
-            extra = self.heap.restore(image, point.stack(), state.clocks)
+            with loaders.without_exit_waits():
+                extra = self.heap.restore(image, point.stack(), state.clocks)
             inexact_reason = ""
         except InexactRestoreError as error:  # giving up would lose the job, often over a harmless detail
             extra = error.extra

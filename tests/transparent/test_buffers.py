@@ -35,10 +35,13 @@ def job_with(tmp_path_factory):
     )
 
 
+def logs_of(outcome):
+    return "".join(path.read_text() for path in outcome.folder.glob("run*/**/logs/worker-*.stderr"))
+
+
 def early_reads(outcome):
     """Return how often any rank has prepared an early image and an early row."""
-    text = "".join(path.read_text() for path in outcome.folder.glob("run*/**/logs/worker-*.stderr"))
-    return [text.count(line) for line in EARLY_LINES]
+    return [logs_of(outcome).count(line) for line in EARLY_LINES]
 
 
 def test_recoveries_and_drills_read_only_what_came_after_a_copy(tmp_path, job_with):
@@ -47,6 +50,7 @@ def test_recoveries_and_drills_read_only_what_came_after_a_copy(tmp_path, job_wi
     assert early_reads(outcome) == [2, 2], outcome.describe()
     assert {note["result"] for note in drill_results(outcome.run_dir)} == {"passed"}
     assert outcome.incidents[-1]["bit_exact"], outcome.describe()
+    assert "slept at the end" in logs_of(outcome) and "slept while training" not in logs_of(outcome)
 
 
 def test_copies_survive_the_loss_of_one_node_after_another(tmp_path, job_with):

@@ -5,5 +5,6 @@ Tests: `tests/unit/transparent/loaders/` and `tests/transparent/test_data.py` an
 
 from keepstep.transparent.loaders.patches import install
 from keepstep.transparent.loaders.rules import after_restore, before_restore, read_ahead_of_switch
+from keepstep.transparent.loaders.scope import without_exit_waits
 
-__all__ = ["after_restore", "before_restore", "install", "read_ahead_of_switch"]
+__all__ = ["after_restore", "before_restore", "install", "read_ahead_of_switch", "without_exit_waits"]

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from torch.utils.data import get_worker_info
 
 from keepstep.system.host_memory import room_for_copies_bytes
-from keepstep.transparent.loaders import cells
+from keepstep.transparent.loaders import cells, scope
 from keepstep.transparent.loaders.detaching import (
     AttachingStorages,
     Buffer,
@@ -155,6 +155,7 @@ class Checkpoints:
         self._incomplete = omission
         return LoaderCheckpoint(buffers, is_optional, sum(restarts_s))
 
+    @scope.without_exit_waits()
     def load(
         self,
         checkpoint: bytes | memoryview,

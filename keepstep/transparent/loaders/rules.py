@@ -6,7 +6,7 @@ import multiprocessing
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from keepstep.transparent.loaders import read_ahead, rereading
+from keepstep.transparent.loaders import read_ahead, rereading, scope
 from keepstep.transparent.loaders.handles import Handle
 from keepstep.transparent.loaders.pool import WorkerPool, running
 from keepstep.transparent.loaders.read_ahead import ReadsAhead
@@ -96,6 +96,7 @@ def before_restore() -> None:
         pool.suspend()
 
 
+@scope.without_exit_waits()
 def after_restore() -> str | None:
     """Restart the restored workers and streams, and return why their batches may differ from the lost rank's.
 
@@ -113,6 +114,7 @@ def after_restore() -> str | None:
     return doubt
 
 
+@scope.without_exit_waits()
 def read_ahead_of_switch(is_needed: Callable[[], bool]) -> str | None:
     """Move copies of the restored sources to their position, and hold them for the next restore.
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
+import multiprocessing
 import queue
 import sys
 import time
@@ -91,7 +93,10 @@ def run_worker(
     requests, results, done = queues
     channel = _Channel(number, requests, results, roots_of(arguments), start)
     kind, dataset, *others = arguments
-    loop(kind, [dataset] if _takes_holder(loop) else dataset, channel, channel, done, *others)
+    # Only a spawned worker shuts down its interpreter. A restore waits for the workers that it stops.
+    is_spawned = multiprocessing.get_start_method() == "spawn"
+    with contextlib.nullcontext() if is_spawned else scope.without_exit_waits():
+        loop(kind, [dataset] if _takes_holder(loop) else dataset, channel, channel, done, *others)
 
 
 class _Channel:

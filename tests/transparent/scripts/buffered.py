@@ -8,10 +8,12 @@ import os
 import random
 import sys
 import time
+from types import SimpleNamespace
 
 import datasets
 import torch
 import torch.distributed as dist
+from datasets.packaged_modules.json.json import Json
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -25,6 +27,18 @@ LATE_STEP = 90
 if (copies := sys.modules.get("keepstep.transparent.loaders.copies")) is not None:
     copies.STALL_SHARE = copies.BACKGROUND_SHARE = 1.0
     importlib.import_module("keepstep.transparent.takeover.catch_up").MIN_REREADING_S = 0.0
+
+
+def report_sleep(seconds):
+    if seconds:
+        os.write(
+            2, b"slept at the end\n" if globals().get("step") == STEPS - 1 else b"slept while training\n"
+        )
+
+
+# The library sleeps for seconds when a stream of Parquet files is closed.
+Json.SLEEP_ON_THREADS_SHUTDOWNS = True
+datasets.iterable_dataset.time = SimpleNamespace(sleep=report_sleep)
 
 
 def prepare(source, number):

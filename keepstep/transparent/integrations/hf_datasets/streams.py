@@ -36,6 +36,7 @@ from keepstep.transparent.snapshot import register_rule
 MARK_EXAMPLES = 256  # a restore reads at most twice as many again, if it can start from a mark
 _SHUFFLE_BUFFER = "BufferShuffledExamplesIterable"  # `state_dict` leaves its contents out
 _NAME = "a streaming dataset"
+_EXIT_PAUSE = "SLEEP_TIME_ON_THREADS_SHUTDOWN"
 _STAGE_PATH = re.compile(r"\._(ex_iterable|state_dict)\b")
 _FUNCTION_PATH = re.compile(r"\.function\b|\.fn_kwargs\[")
 _GENERATOR_STAGE = "ExamplesIterable"  # `state_dict` leads to the start of its shard, which may have no end
@@ -63,6 +64,19 @@ def install(module: ModuleType, patches: Patches) -> None:
     for name in ("__iter__", "iter"):
         _originals[name] = getattr(module.IterableDataset, name)
         patches.method(module.IterableDataset, name, functools.partial(_iterate, name))
+    if hasattr(getattr(module, "config", None), _EXIT_PAUSE):
+        scope.exit_wait_switches.append(functools.partial(_without_exit_pause, module.config))
+
+
+@contextlib.contextmanager
+def _without_exit_pause(config: ModuleType) -> Iterator[None]:
+    """Skip the 5 s that each interleaving stage sleeps when it is closed, for Arrow's threads to end."""
+    pause_s = getattr(config, _EXIT_PAUSE)
+    setattr(config, _EXIT_PAUSE, 0)
+    try:
+        yield
+    finally:
+        setattr(config, _EXIT_PAUSE, pause_s)
 
 
 def _iterate(name: str, original: Any, dataset: Any, /, *args: Any, **kwargs: Any) -> Iterator[Any]:

@@ -4,7 +4,10 @@ import collections
 import itertools
 import json
 import random
+import sys
+import traceback
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,7 +15,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from keepstep.transparent import loaders
-from keepstep.transparent.loaders import checkpoints, progress, restartable
+from keepstep.transparent.loaders import checkpoints, progress, restartable, worker
 from tests.unit.transparent.loaders.agents import eager_copies
 from tests.unit.transparent.loaders.restoring import patched, restored
 
@@ -252,6 +255,32 @@ def test_stream_continues_from_a_copy(agents, reads, streams, name, workers, mon
     monkeypatch.setattr("keepstep.transparent.loaders.worker.WORK_PER_COST", 0)
     make = lambda: DataLoader(streams[name](), 2, num_workers=workers)  # noqa: E731
     assert reads_of_a_restore(make, agents, reads, restores=2) < POSITION
+
+
+def default_sleep(_):
+    sys.modules["datasets.config"].SLEEP_TIME_ON_THREADS_SHUTDOWN = 5
+
+
+@pytest.mark.parametrize(
+    ("start_method", "expected"),
+    [("fork", {"load-0", "end-0"}), ("spawn", {"load-0", "end-5"})],
+)
+def test_worker_skips_the_librarys_sleep_unless_its_interpreter_exits(
+    agents, reads, streams, tmp_path, monkeypatch, start_method, expected
+):
+    def sleep(seconds):
+        files = {frame.filename for frame in traceback.extract_stack()}
+        if worker.__file__ in files:
+            (tmp_path / f"{'load' if checkpoints.__file__ in files else 'end'}-{seconds}.slept").touch()
+
+    monkeypatch.setattr("datasets.config.SLEEP_TIME_ON_THREADS_SHUTDOWN", 5)
+    monkeypatch.setattr("datasets.iterable_dataset.time", SimpleNamespace(sleep=sleep))
+    # The worker is forked all the same, so that it has these patches. A spawned one would inherit no setting.
+    monkeypatch.setattr(worker, "multiprocessing", SimpleNamespace(get_start_method=lambda: start_method))
+    options = {"worker_init_fn": default_sleep} if start_method == "spawn" else {}
+    make = lambda: DataLoader(streams["interleaved"](), 2, num_workers=1, **options)  # noqa: E731
+    reads_of_a_restore(make, agents, reads)
+    assert {path.stem for path in tmp_path.glob("*.slept")} == expected
 
 
 def test_stream_in_the_rank_is_exact_without_its_copy(agents, reads, streams):
