@@ -5,21 +5,21 @@ Both modes search once for each save, so a step costs nothing. The search runs n
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import gc
 import re
 import sys
 import traceback
-from collections import Counter, OrderedDict, deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import islice
-from types import CellType, FrameType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from types import CellType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from keepstep.system.attributes import attributes_of
 from keepstep.system.code_origin import CodeOrigin, origin_of
 
 MAX_REFERENCES = 500_000
@@ -137,7 +137,7 @@ def _has_shape(value: Any) -> bool:
 
 
 def _submodules_of(module: nn.Module) -> list[_Variable]:
-    return list(_attributes(module).get("_modules", {}).items())
+    return list(attributes_of(module).get("_modules", {}).items())
 
 
 def _items(value: Any, limit: int) -> list[_Variable]:
@@ -161,20 +161,6 @@ def _hides_modules(value: Any) -> bool:
     return len(items) > MAX_ITEMS and any(issubclass(type(item), nn.Module) for _, item in items)
 
 
-def _attributes(value: Any) -> dict[str, Any]:
-    attributes: dict[str, Any] = {}
-    # Reading the `__dict__` of an `OrderedDict` creates it. A drill, which does not save, would see that as a change.
-    if type(value).__dictoffset__ and type(value) is not OrderedDict:
-        with contextlib.suppress(AttributeError, TypeError):  # a native type need not expose its dictionary
-            attributes = dict.copy(object.__getattribute__(value, "__dict__"))
-    for base in type(value).__mro__:
-        for name, member in vars(base).items() if "__slots__" in vars(base) else ():
-            if type(member) is MemberDescriptorType:
-                with contextlib.suppress(AttributeError):  # the slot is empty
-                    attributes[name] = member.__get__(value)
-    return attributes
-
-
 def _children(value: Any) -> Iterator[tuple[str | None, Any]]:
     """Yield what an object refers to. A key of None adds nothing to the path."""
     kind = type(value)
@@ -188,15 +174,15 @@ def _children(value: Any) -> Iterator[tuple[str | None, Any]]:
     elif kind is functools.partial:
         yield from ((None, part) for part in (value.func, value.args, value.keywords))
     elif issubclass(kind, type):
-        if _is_script(_attributes(sys.modules.get(str(vars(value).get("__module__"))))):
+        if _is_script(attributes_of(sys.modules.get(str(vars(value).get("__module__"))))):
             yield from list(vars(value).items())
     elif issubclass(kind, nn.Module):
         yield from _submodules_of(value)
-        yield from (item for item in _attributes(value).items() if item[0] not in _MODULE_INTERNALS)
+        yield from (item for item in attributes_of(value).items() if item[0] not in _MODULE_INTERNALS)
     elif issubclass(kind, Optimizer):
-        yield from (item for item in _attributes(value).items() if item[0] not in ("state", "param_groups"))
+        yield from (item for item in attributes_of(value).items() if item[0] not in ("state", "param_groups"))
     elif not issubclass(kind, Tensor | ModuleType) and not f"{kind.__module__}.".startswith(
         _SKIPPED_PACKAGES
     ):
         yield from _items(value, MAX_ITEMS)
-        yield from _attributes(value).items()
+        yield from attributes_of(value).items()

@@ -135,13 +135,17 @@ def compare(reference: RunReports, run: RunReports) -> RunComparison:
     return RunComparison(steps=steps, ranks=len(ranks), difference=difference)
 
 
-def float_bits(value: float) -> bytes:
-    """Return the bit pattern of a value, so that 0.0 and -0.0 differ and a NaN equals itself."""
-    return struct.pack("<d", value)
+def first_differing_name(expected: Mapping[str, float | str], found: Mapping[str, float | str]) -> str | None:
+    """Return the first name that only one mapping has, or whose value or digest differs in a bit."""
+    for name in (*expected, *found):
+        if _bits(expected.get(name)) != _bits(found.get(name)):
+            return name
+    return None
 
 
-def _bits(values: Mapping[str, float]) -> dict[str, bytes]:
-    return {name: float_bits(value) for name, value in values.items()}
+def _bits(value: float | str | None) -> bytes | str | None:
+    """Replace a number with its bit pattern, so that 0.0 and -0.0 differ and a NaN equals itself."""
+    return struct.pack("<d", value) if isinstance(value, int | float) else value
 
 
 def _first_difference(reference: RunReports, run: RunReports) -> str | None:
@@ -156,15 +160,15 @@ def _first_difference(reference: RunReports, run: RunReports) -> str | None:
             if step not in ours or step not in theirs:
                 where = "with the fault" if step in ours else "in the baseline run"
                 return f"step {step}, rank {rank}: no report {where}"
-            if _bits(ours[step].values) != _bits(theirs[step].values):
+            if first_differing_name(ours[step].values, theirs[step].values) is not None:
                 return f"step {step}, rank {rank}: {dict(ours[step].values)} and {dict(theirs[step].values)}"
     for rank in reference.ranks():
         mine, other = reference.finals.get(rank), run.finals.get(rank)
         if mine is None or other is None:
             return f"rank {rank}: no final digest (was KEEPSTEP_FINGERPRINT set?)"
         if mine.digest != other.digest or mine.step != other.step:
-            names = [name for name, digest in mine.tensors.items() if other.tensors.get(name) != digest]
-            return f"final state of rank {rank} differs: {names[0] if names else 'digest'}"
+            name = first_differing_name(mine.tensors, other.tensors)
+            return f"final state of rank {rank} differs: {name or 'digest'}"
     return None
 
 

@@ -47,7 +47,7 @@ def is_stateful(value: Any) -> bool:
 
 
 def attributes(value: Any) -> dict[str, Any]:
-    """Return the instance dictionary, or an empty one."""
+    """Return the instance dictionary, or an empty one. A proxy gives that of the object behind it."""
     found = getattr(value, "__dict__", None)
     return found if isinstance(found, dict) else {}
 

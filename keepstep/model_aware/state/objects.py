@@ -6,7 +6,6 @@ import argparse
 import functools
 import inspect
 import io
-import random
 import re
 import sys
 import weakref
@@ -27,7 +26,7 @@ from types import (
 )
 from typing import Any, NamedTuple
 
-from torch import Generator, Tensor, cuda, default_generator, nn, strided
+from torch import Generator, Tensor, cuda, nn, strided
 from torch.jit import ScriptModule
 from torch.optim import Optimizer
 from torch.quasirandom import SobolEngine
@@ -73,7 +72,11 @@ def variables(frame: FrameType) -> dict[str, Any]:
 
 
 def attributes(value: Any) -> dict[str, Any]:
-    """Return instance attributes without running properties or `__getattr__`."""
+    """Return an instance's dictionary or, if it has none, the slots that its own class declares.
+
+    `attributes_of` in `keepstep.system.attributes` finds more slots. But checkpoints store a loader's generators by
+    position, so a search that found one more could not load them.
+    """
     try:
         return dict(object.__getattribute__(value, "__dict__"))
     except AttributeError:
@@ -85,8 +88,7 @@ def attributes(value: Any) -> dict[str, Any]:
 
 def global_generators() -> list[Any]:
     """Return the default generators of torch, `random` and numpy, which every record holds."""
-    numpy_default = getattr(sys.modules.get("numpy.random.mtrand"), "_rand", None)
-    return [default_generator, *cuda.default_generators, vars(random)["_inst"], numpy_default]
+    return [*generators.host_generators().values(), *cuda.default_generators]
 
 
 def bound_values(value: Any) -> dict[str, Any]:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
-from keepstep.client.step_reports import float_bits
+from keepstep.client.step_reports import first_differing_name
 from keepstep.tools.prove.record import Digests, RunRecord
 
 What = Literal["value", "tensor", "missing", "exit"]
@@ -105,17 +105,17 @@ def first_call_difference(
 def _values(expected: RunRecord, found: RunRecord, rank: int, step: int) -> RunDifference | None:
     ours: Mapping[str, float] = expected.values.get(rank, {}).get(step, {})
     theirs: Mapping[str, float] = found.values.get(rank, {}).get(step, {})
-    for name in [*ours, *(name for name in theirs if name not in ours)]:
-        one, other = ours.get(name), theirs.get(name)
-        if one is None or other is None:
-            what: What = "missing"
-            name = f"the reported value {name!r}"
-        elif float_bits(one) != float_bits(other):
-            what = "value"
-        else:
-            continue
-        return RunDifference(what=what, name=name, rank=rank, step=step, expected=one, found=other)
-    return None
+    if (name := first_differing_name(ours, theirs)) is None:
+        return None
+    what: What = "value" if name in ours and name in theirs else "missing"
+    return RunDifference(
+        what=what,
+        name=name if what == "value" else f"the reported value {name!r}",
+        rank=rank,
+        step=step,
+        expected=ours.get(name),
+        found=theirs.get(name),
+    )
 
 
 def _tensors(
@@ -136,17 +136,11 @@ def _tensors(
     if ours.digest == theirs.digest:
         return None
     one, other = ours.tensors(), theirs.tensors()
-    for name in [*one, *(name for name in other if name not in one)]:
-        if one.get(name) != other.get(name):
-            return RunDifference(
-                what="tensor",
-                name=name,
-                rank=rank,
-                step=step,
-                expected=one.get(name),
-                found=other.get(name),
-            )
-    raise ValueError("the combined digests differ, but every tensor's digest matches")
+    if (name := first_differing_name(one, other)) is None:
+        raise ValueError("the combined digests differ, but every tensor's digest matches")
+    return RunDifference(
+        what="tensor", name=name, rank=rank, step=step, expected=one.get(name), found=other.get(name)
+    )
 
 
 def same_state(one: RunRecord, other: RunRecord) -> bool:

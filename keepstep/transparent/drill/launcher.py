@@ -20,6 +20,7 @@ from keepstep import clock
 from keepstep.core.actions import StartDrill
 from keepstep.core.events import DrillFinished
 from keepstep.system.host_memory import read_host_memory
+from keepstep.system.process_start import start_ticks
 from keepstep.transparent import sandbox
 from keepstep.transparent.drill import room
 from keepstep.transparent.drill.outcome import LOG_NAME, MAX_OUTCOME_BYTES, DrillReport
@@ -69,7 +70,7 @@ class _ForkedDrill:
     def __init__(self, child: WaitingChild) -> None:
         self.pid = child.pid
         self._server = child.channel
-        self._started = background.start_ticks(child.pid)
+        self._started = start_ticks(child.pid)
 
     def has_exited(self) -> bool:
         """Return whether all its threads have ended, which is when it has given up its GPU."""
@@ -96,7 +97,7 @@ class _ForkedDrill:
 
     def _is_reused(self) -> bool:
         """The server holds the PID until `release`, unless it dies."""
-        return background.start_ticks(self.pid) not in (None, self._started)
+        return start_ticks(self.pid) not in (None, self._started)
 
 
 _DrillProcess = _StartedDrill | _ForkedDrill

@@ -17,9 +17,9 @@ from typing import Any
 
 from keepstep.patching.declarations import Adapter, Integration
 from keepstep.patching.patches import Patches
+from keepstep.system.process_start import start_ticks
 from keepstep.transparent.sandbox.places import is_shared_with_job
 from keepstep.wire.held_locks import NOTE_PREFIX, HeldLock
-from keepstep.wire.memory.background import start_ticks
 
 _BUILD_LOCK = "lock"  # in the build directory of a C++ extension
 _CONSEQUENCE = "a killed process may leave a lock file that blocks its replacement"

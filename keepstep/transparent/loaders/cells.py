@@ -17,6 +17,7 @@ import torch
 
 from keepstep.transparent.loaders.checksums import is_array, memory_checksum, memory_of
 from keepstep.transparent.loaders.packing import pack, unpack
+from keepstep.worker.tensors.generators import host_generators
 
 SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
 CONTAINERS = (dict, list, set, deque, bytearray)
@@ -84,17 +85,10 @@ def is_generator(value: object) -> bool:
     return numpy is not None and issubclass(kind, (numpy.Generator, numpy.RandomState, numpy.BitGenerator))
 
 
-def global_generators() -> dict[str, Any]:
-    """Return the host's global random number generators, by name."""
-    numpy = sys.modules.get("numpy.random")
-    generators = {"random": random._inst, "torch": torch.default_generator}
-    return generators if numpy is None else generators | {"numpy": numpy.mtrand._rand}
-
-
 @contextlib.contextmanager
 def preserving_global_generators() -> Iterator[None]:
     """Undo the block's draws from the global generators."""
-    states = [(generator, read(generator, "")) for generator in global_generators().values()]
+    states = [(generator, read(generator, "")) for generator in host_generators().values()]
     try:
         yield
     finally:

@@ -29,6 +29,7 @@ from keepstep.transparent.loaders.inventory import Inventory
 from keepstep.transparent.loaders.packing import pack, unpack
 from keepstep.transparent.loaders.restartable import RestartableIterator
 from keepstep.transparent.snapshot import Heap, Snapshot, decode
+from keepstep.worker.tensors.generators import host_generators
 
 MAX_BYTES = 32 << 20  # of a checkpoint within the rank's snapshot
 MAX_ATTEMPTS = 5  # each may find the thread pools of one more level of stages
@@ -75,7 +76,7 @@ class Checkpoints:
         loop: Mapping[str, Any],
         is_scripts: Callable[[cells.Cell], bool] | None = None,
     ) -> None:
-        generators = cells.global_generators() | {"shared": loop.get("shared_rng")}
+        generators = host_generators() | {"shared": loop.get("shared_rng")}
         inventory = Inventory({**generators, **roots}, copy_items=COPY_ITEMS)
         self._objects = inventory.objects
         self._cells = {cell.path: cell for cell in inventory.cells}

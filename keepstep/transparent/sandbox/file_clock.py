@@ -12,9 +12,9 @@ import time
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from keepstep.system.process_start import process_start_ns
 from keepstep.transparent import notices
 from keepstep.transparent.sandbox import paths
-from keepstep.transparent.sandbox.history import process_start_ns
 from keepstep.transparent.sandbox.originals import posix
 
 SECOND_NS = 10**9

@@ -7,15 +7,14 @@ import dataclasses
 import json
 import os
 import socket
-import time
 import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from keepstep.system.process_start import process_start_ns
 from keepstep.transparent.sandbox import kernel
 
 ANY_FILE = "*"  # in `History.missed`, for a directory in which the setup has missed too many files to list
-_START_TIME_FIELD = 19  # of /proc/PID/stat, counted after the command name
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,10 +122,3 @@ def agent_start_ns() -> int:
     with contextlib.suppress(OSError, ValueError), open(f"{folder}/created", "rb") as file:
         return int(file.read())
     return kernel.birth_time_ns(folder) or process_start_ns()
-
-
-def process_start_ns() -> int:
-    with open("/proc/self/stat", "rb") as file:
-        ticks = int(file.read().rpartition(b")")[2].split()[_START_TIME_FIELD])
-    age_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME) - ticks * 10**9 // os.sysconf("SC_CLK_TCK")
-    return time.time_ns() - age_ns

@@ -10,13 +10,13 @@ import sys
 from collections import OrderedDict, defaultdict, deque
 from dataclasses import dataclass
 from itertools import chain
-from types import MemberDescriptorType
 from typing import Any
 
+from keepstep.system.attributes import slots_of
 from keepstep.transparent.process import cpython
 from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.snapshot.images.nodes import is_inline
-from keepstep.transparent.snapshot.modules import namespace_of, per_class, type_name
+from keepstep.transparent.snapshot.modules import per_class, type_name
 
 _SCALAR_BASES: dict[type, Any] = {
     str: str.__str__,
@@ -159,13 +159,7 @@ def _ordered_items(mapping: Any) -> list[Any]:
 def layout_of(cls: Any) -> InstanceLayout | None:
     """Return the layout of `cls`, or None if its instances have fields that only C code can see."""
     base: Any = next(base for base in BASES.values() if issubclass(cls, base))
-    slots = {
-        name: slot
-        for owner in reversed(cls.__mro__)
-        if "__slots__" in namespace_of(owner)
-        for name, slot in namespace_of(owner).items()
-        if type(slot) is MemberDescriptorType
-    }
+    slots = slots_of(cls)
     visible = len(slots) + (cls.__weakrefoffset__ > 0 >= base.__weakrefoffset__)
     visible += cls.__dictoffset__ > 0 >= base.__dictoffset__
     if base not in _VARIABLE_SIZE and cls.__basicsize__ > base.__basicsize__ + _POINTER_BYTES * visible:

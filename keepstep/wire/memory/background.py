@@ -17,6 +17,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from keepstep.system.process_start import start_ticks
+
 DRILL, SPARE = "drill", "spare"
 NORMAL, REDUCED, LOWEST = 0, 6, 19  # nice increments, for all, 27% and 1.5% of a rank's weight
 _LEVELS = (NORMAL, REDUCED, LOWEST)
@@ -117,14 +119,6 @@ def unmarked(segment_dir: Path, pid: int) -> Iterator[None]:
     finally:
         for process in found:
             process.mark()
-
-
-def start_ticks(pid: int) -> int | None:
-    """Return when a process started, in ticks since boot, or None if there is none with this PID."""
-    try:
-        return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
-    except (OSError, IndexError):
-        return None
 
 
 def change_threads(pid: int, setting: ThreadSetting, old: Collection[Any], new: Any) -> None:

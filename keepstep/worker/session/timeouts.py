@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import time
 from collections.abc import Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from keepstep import clock
 from keepstep.core.events import ScriptTimeoutsChanged
 from keepstep.core.timeouts import GLOO_TIMEOUT_S, MAX_TIMEOUT_S, NCCL_TIMEOUT_S, RULES, Workload
+from keepstep.system.process_start import process_age_ns
 
 if TYPE_CHECKING:
     from keepstep.worker.session.session import Session
 
-_START_TIME_FIELD = 19  # of /proc/PID/stat, counted after the command name
 _IB_TIMEOUT_UNIT_S = 4.096e-6
 _MAX_IB_TIMEOUT = 31
 _NCCL_REPORT_S = 3.0  # until NCCL has failed over to another port, or its error has been noticed
@@ -79,7 +77,6 @@ def measure(session: Session, state_bytes: int, *, started_now: bool) -> None:
 
 def _process_age_s() -> float:
     try:
-        ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[_START_TIME_FIELD])
+        return max(0.0, process_age_ns() / 1e9)
     except OSError:
         return 0.0
-    return max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK"))

@@ -16,6 +16,14 @@ from keepstep.errors import UsageError
 from keepstep.worker.tensors import serialization
 
 
+def host_generators() -> dict[str, Any]:
+    """Return the host's global generators: "random", "torch" and, once `numpy.random` is imported, "numpy"."""
+    found = {"random": random._inst, "torch": torch.default_generator}
+    if (legacy := getattr(sys.modules.get("numpy.random.mtrand"), "_rand", None)) is not None:
+        found["numpy"] = legacy
+    return found
+
+
 def host_state() -> dict[str, Any]:
     """Return a copy of the state of the global generators: "torch", "random" and, once imported, "numpy"."""
     state: dict[str, Any] = {"torch": torch.get_rng_state(), "random": random.getstate()}

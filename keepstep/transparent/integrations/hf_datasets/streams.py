@@ -32,6 +32,7 @@ from keepstep.transparent.loaders.read_ahead import SeenObjects
 from keepstep.transparent.loaders.rereading import Meter, Pace, Rereading
 from keepstep.transparent.loaders.rules import SourceRule
 from keepstep.transparent.snapshot import register_rule
+from keepstep.worker.tensors.generators import host_generators
 
 MARK_EXAMPLES = 256  # a restore reads at most twice as many again, if it can start from a mark
 _SHUFFLE_BUFFER = "BufferShuffledExamplesIterable"  # `state_dict` leaves its contents out
@@ -230,7 +231,7 @@ class Stream:
         if self._iterator is not None or self._start is None or self.finished:
             return
         # The script's functions run again, and must leave neither their own state nor the generators changed.
-        generators = [(one, cells.read(one, "")) for one in cells.global_generators().values()]
+        generators = [(one, cells.read(one, "")) for one in host_generators().values()]
         try:
             # A mark needs examples after it, which start the iteration and show whether the mark was right.
             marks = [mark for mark in self._marks[:1] if mark[0] < self._count]
@@ -365,7 +366,7 @@ class Stream:
         if self._checkpoints is not None:
             keeper.own_loaders.add(self)
         earlier._iterator = None
-        generators = [(rng, cells.read(rng, "")) for rng in cells.global_generators().values()]
+        generators = [(rng, cells.read(rng, "")) for rng in host_generators().values()]
         checksum = None
         try:
             with rewound(back), contextlib.suppress(Exception):  # `resume` then meets the error too

@@ -19,6 +19,7 @@ from keepstep.transparent.snapshot import UncopyableError
 from keepstep.transparent.snapshot.interpreter.thread_effects import class_attribute, is_iterator
 from keepstep.transparent.snapshot.interpreter.threads import are_waiting
 from keepstep.transparent.snapshot.modules import namespace_of, per_class
+from keepstep.worker.tensors.generators import host_generators
 
 CONVINCING_BATCHES = 4  # fewer may have equal checksums by chance
 FIRST_BATCHES = 8  # until then, the first position may lie ahead of the script
@@ -240,7 +241,7 @@ class Prefetcher:
         if (state := self._restored) is None:
             return
         log = PositionLog(state["count"], state["log"])
-        generators = [(rng, cells.read(rng, "")) for rng in cells.global_generators().values()]
+        generators = [(rng, cells.read(rng, "")) for rng in host_generators().values()]
         try:
             with self.entering(), collectives_forbidden():
                 reason = self._seek(log, state)

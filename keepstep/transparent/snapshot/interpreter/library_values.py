@@ -19,6 +19,7 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
+from keepstep.system.attributes import filled_slots, slots_of
 from keepstep.transparent import notices, sandbox
 from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.sandbox import paths
@@ -82,19 +83,7 @@ def steps_from(holder: Any) -> Iterator[tuple[Step, object]]:
         return
     attributes = list(namespace_of(holder).items())
     yield from ((("attribute", name), value) for name, value in attributes if type(name) is str)
-    for name, slot in _slots(cls).items():
-        with contextlib.suppress(AttributeError):  # it is empty
-            yield ("slot", name), slot.__get__(holder)
-
-
-def _slots(cls: type) -> dict[str, types.MemberDescriptorType]:
-    declaring = (variables for variables in map(namespace_of, cls.__mro__) if "__slots__" in variables)
-    return {
-        name: slot
-        for variables in declaring
-        for name, slot in variables.items()
-        if type(slot) is types.MemberDescriptorType
-    }
+    yield from ((("slot", name), value) for name, value in filled_slots(holder).items())
 
 
 def encode(values: Iterable[LibraryValue]) -> str:
@@ -155,7 +144,7 @@ def _put(holder: Any, step: Step, value: object) -> object:
     elif kind == "attribute":
         namespace_of(holder)[key] = value
     elif kind == "slot":
-        _slots(type(holder))[key].__set__(holder, value)
+        slots_of(type(holder))[key].__set__(holder, value)
     elif kind == "cell":
         holder.__closure__[key].cell_contents = value
     else:
