@@ -119,7 +119,6 @@ TABLES = {
         "Memory of a rank under torchrun, and what Keepstep adds": "{rank_memory_mb:,.0f} MB, {extra_memory_mb:,.0f} MB",
     },
     "optimizations": {
-        "Direct reads on one host: CPU time of a copy": "{same_host_on_cpu_s:.2f} s on, {same_host_off_cpu_s:.2f} s off",
         "Four sources: a copy at 1 Gbit/s per connection": "{sources_1gbit_on_wall_s:.2f} s on, {sources_1gbit_off_wall_s:.2f} s off",
         "Four sources: a copy at 5 Gbit/s per connection": "{sources_5gbit_on_wall_s:.2f} s on, {sources_5gbit_off_wall_s:.2f} s off",
         "Four sources: CPU time of a copy without a limit": "{sources_unlimited_on_cpu_s:.2f} s on, {sources_unlimited_off_cpu_s:.2f} s off",

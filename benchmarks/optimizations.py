@@ -1,9 +1,9 @@
-"""What four optimizations gain, each in the situation that it is meant for.
+"""What three optimizations gain, each in the situation that it is meant for.
 
 A ratio is the median with the optimization divided by the median without, so less than 1 is a gain. The two
-alternate. Run this as an ordinary user, who has fewer rights to change priorities and to read memory than root.
+alternate. Run this as an ordinary user, who has fewer rights to change priorities than root.
 The machine must be idle, because the agent lowers no priority while its ranks get less than one core.
-A quick run starts no jobs, and measures only the two optimizations of transfers.
+A quick run starts no jobs, and measures only the transfers.
 """
 
 from __future__ import annotations
@@ -62,14 +62,13 @@ def launcher(optimization: str, is_on: bool) -> tuple[str, ...]:
 
 
 def transfers(repeats: int) -> Figures:
-    """Compare direct reads with TCP, and several sources with one, without and with a limit per connection."""
+    """Compare several sources with one, without and with a limit per connection."""
 
     def from_sources(is_on: bool) -> Figures:
         return target.copy(sources=SOURCES if is_on else 1)._asdict()
 
     with copy_target() as target:
-        figures = compare("same_host", lambda is_on: target.copy(sockets_only=not is_on)._asdict(), repeats)
-        figures |= compare("sources_unlimited", from_sources, repeats)
+        figures = compare("sources_unlimited", from_sources, repeats)
     for gbit_per_s in FLOW_GBIT_PER_S:
         with copy_target(gbit_per_s * 10**9 // 8) as target:
             figures |= compare(f"sources_{gbit_per_s}gbit", from_sources, repeats)

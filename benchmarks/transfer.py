@@ -104,7 +104,7 @@ def copy_bare(port: int, views: list[memoryview]) -> float:
 def copy_keepstep(address: str, views: list[memoryview]) -> float:
     begin = time.perf_counter()
     manifest = fetch_manifest(address, TOKEN, KEY, LIMIT_S)
-    receive([address], TOKEN, KEY, manifest, views, LIMIT_S, threading.Event(), sockets_only=True)
+    receive([address], TOKEN, KEY, manifest, views, LIMIT_S, threading.Event())
     return time.perf_counter() - begin
 
 

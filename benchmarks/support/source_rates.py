@@ -46,7 +46,7 @@ class CopyTarget:
         self._tensors = make_state(STATE_BYTES, fill=False)
         self._original = make_state(STATE_BYTES, fill=True)
 
-    def copy(self, *, sources: int = 1, sockets_only: bool = True) -> CopyCost:
+    def copy(self, *, sources: int = 1) -> CopyCost:
         """Copy the state once. Raises AssertionError if the result is wrong."""
         for tensor in self._tensors:
             tensor.zero_()
@@ -58,16 +58,7 @@ class CopyTarget:
         with ThreadPoolExecutor(1) as first_source:
             # With several sources, transparent mode checksums the first one's state meanwhile, and then the copy.
             expected = first_source.submit(_fingerprints, self._original) if sources > 1 else None
-            receive(
-                addresses,
-                TOKEN,
-                KEY,
-                manifest,
-                buffers,
-                LIMIT_S,
-                threading.Event(),
-                sockets_only=sockets_only,
-            )
+            receive(addresses, TOKEN, KEY, manifest, buffers, LIMIT_S, threading.Event())
             is_equal = expected is None or _fingerprints(self._tensors) == expected.result(LIMIT_S)
         cost = CopyCost(wall_s=time.monotonic() - began_s, cpu_s=self._cpu_s() - before_cpu_s)
         if not is_equal or not all(map(torch.equal, self._tensors, self._original)):

@@ -47,6 +47,11 @@ def memory_of(tensor: torch.Tensor) -> memoryview:
     return memoryview(memory).cast("B")[:size]
 
 
+def address_of(data: memoryview) -> int:
+    """Return the address of a writable buffer, or 0 if it is empty."""
+    return ctypes.addressof(ctypes.c_char.from_buffer(data)) if len(data) else 0
+
+
 def host_memory(address: int, size_bytes: int) -> memoryview:
     """Return a view of host memory. The caller keeps the memory alive."""
     return _ADDRESS_SPACE[address - 1 : address - 1 + size_bytes] if size_bytes else memoryview(b"")

@@ -18,7 +18,6 @@ from keepstep.wire.transport.bulk import BulkConnection
 from keepstep.wire.transport.dial import dial
 from keepstep.wire.transport.framing import recv_frame
 from keepstep.worker.tensors.checksum import checksum
-from keepstep.worker.transfer import same_host
 from keepstep.worker.transfer.errors import TransferCancelledError, TransferError
 from keepstep.worker.transfer.manifest import TransferManifest
 from keepstep.worker.transfer.pinned import Buffer, DeviceBuffer, flat
@@ -29,7 +28,6 @@ from keepstep.worker.transfer.protocol import (
     MAX_REFUSAL_BYTES,
     REFUSED_PIECE,
     REQUEST,
-    STILL_OFFERED,
     parse_json,
     readable,
     send_json,
@@ -40,7 +38,6 @@ CONNECT_TIMEOUT_S = 5.0
 STALL_TIMEOUT_S = 5.0  # a source is dropped if it leaves a request unanswered for this long
 WINDOW_BYTES = 4 << 20  # outstanding bytes per source, to hide the round-trip time
 WINDOW_CHUNKS = 64
-UNCONFIRMED_CHUNKS = 32  # chunks read from a same-host source between checks that its offer is still valid
 _CANCEL_CHECK_S = 0.05  # how often a wait for the manifest checks for cancellation
 _POLL_INTERVAL_S = 0.005  # a thread cannot wait for an Event and a Condition at once
 # The share of the remaining time that a source waits for an offer, so that its rejection is in time.
@@ -102,7 +99,7 @@ def notify_source(
     source = _SourceConnection(address, token, tls, clock.running_s() + CONNECT_TIMEOUT_S)
     try:
         with contextlib.closing(source):
-            _parse_ready(source.request({"op": "note", "key": key, "held": held}))
+            _expect_ready(source.request({"op": "note", "key": key, "held": held}))
     except _FAILURES as error:
         raise TransferError(f"cannot notify {address} about {key!r}: {_reason(error)}") from None
 
@@ -119,7 +116,6 @@ def receive(
     stall_s: float = STALL_TIMEOUT_S,
     tls: ssl.SSLContext | None = None,
     on_chunk: Callable[[], None] = lambda: None,
-    sockets_only: bool = False,
     skip: Collection[int] = (),
     by_name: bool = False,
 ) -> Received:
@@ -129,7 +125,6 @@ def receive(
 
     Args:
         on_chunk: Called on a transfer thread after each chunk is in place.
-        sockets_only: Do not read the memory of same-host sources directly.
         skip: Indices of buffers that are already filled.
         by_name: Accept any offer under `key` that has tensors of these names and sizes. The caller must then
             check that the sources' contents are the ones that it wants.
@@ -151,8 +146,6 @@ def receive(
     request: dict[str, Any] = {"op": "stream", "key": key, "identity": manifest.identity()}
     if by_name:
         request["sizes"] = {spec.name: spec.bytes for spec in manifest.tensors}
-    if not sockets_only and all(isinstance(view, memoryview) for view in views):
-        request["near"] = same_host.target_identity()
     connections = [_SourceConnection(address, token, tls, stop_at) for address in addresses]
     streams = [_Stream(number, connections[number], request, views, stripes, stall_s) for number in numbers]
     try:
@@ -251,47 +244,11 @@ class _Stream(threading.Thread):
     def run(self) -> None:
         try:
             with contextlib.closing(self._source):
-                # Only a source on the same host sends the addresses of its memory.
-                memory = _parse_ready(self._source.request(self._request)).get("memory")
+                _expect_ready(self._source.request(self._request))
                 self._source.set_timeout(self._stall_s)
-                if memory is None or not self._read_direct(**memory):
-                    self._copy()
+                self._copy()
         except Exception as error:  # on any error, the other sources must take over
             self._stripes.drop_source(self._number, _reason(error))
-
-    def _read_direct(self, pid: int, at: list[int]) -> bool:
-        """Read the source's memory directly. Return False, having read nothing, if the kernel forbids it."""
-        read: list[Stripe] = []
-        count = 0
-        while (stripe := self._stripes.take(self._number, wait=not read)) is not None or read:
-            if stripe is not None:
-                view = self._views[stripe.piece]
-                assert isinstance(view, memoryview)
-                data = view[stripe.offset : stripe.offset + stripe.length]
-                try:
-                    same_host.read(pid, at[stripe.piece] + stripe.offset, data)
-                except OSError as error:
-                    if count or read or error.errno not in same_host.FORBIDDEN_ERRNOS:
-                        raise
-                    self._stripes.put_back(self._number, stripe)
-                    return False
-                read.append(stripe)
-            if stripe is None or len(read) == UNCONFIRMED_CHUNKS:
-                count += len(read)
-                self._confirm(count)
-                for confirmed in read:
-                    self._stripes.mark_received(self._number, confirmed)
-                read.clear()
-        return True
-
-    def _confirm(self, count: int) -> None:
-        """Check that the source has not withdrawn its offer, which would invalidate the data read so far."""
-        header = CHUNK.pack(STILL_OFFERED, count, 0, 0)
-        self._source.send(REQUEST.pack(STILL_OFFERED, count, 0))
-        reply = memoryview(bytearray(CHUNK.size))
-        self._source.receive_into(reply)
-        if reply != header:
-            raise WireError("did not confirm that its offer is still valid")
 
     def _copy(self) -> None:
         asked: deque[Stripe] = deque()
@@ -347,11 +304,9 @@ def _validate_buffers(buffers: Sequence[Buffer], manifest: TransferManifest) -> 
     return [flat(buffer) for buffer in buffers]
 
 
-def _parse_ready(payload: bytes) -> dict[str, Any]:
-    reply = parse_json(payload)
-    if reply.get("ready") is not True:
+def _expect_ready(payload: bytes) -> None:
+    if parse_json(payload).get("ready") is not True:
         raise WireError("sent an invalid reply")
-    return reply
 
 
 def _reason(error: BaseException) -> str:

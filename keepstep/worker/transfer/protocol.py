@@ -18,9 +18,6 @@ from keepstep.worker.tensors.checksum import BLOCK_BYTES
 
 CHUNK_BYTES = 4 * BLOCK_BYTES  # 916 KB: stays in the cache between the copy and its checksum
 REFUSED_PIECE = 0xFFFF_FFFF
-# Piece number sent by a target that reads the source's memory directly, with the count of chunks read so far
-# as the offset. The source echoes the header if its offer is still valid.
-STILL_OFFERED = 0xFFFF_FFFE
 MAX_REFUSAL_BYTES = 1000
 
 REQUEST = struct.Struct(">IQI")  # piece, offset, length

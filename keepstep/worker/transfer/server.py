@@ -12,7 +12,6 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 from keepstep import clock
 from keepstep.errors import InvariantError, WireError
@@ -20,7 +19,6 @@ from keepstep.wire.transport.bulk import BulkConnection
 from keepstep.wire.transport.framing import MAX_FRAME_BYTES
 from keepstep.wire.transport.listener import ThreadedListener
 from keepstep.worker.tensors.checksum import checksum
-from keepstep.worker.transfer import same_host
 from keepstep.worker.transfer.manifest import TransferManifest
 from keepstep.worker.transfer.pinned import Buffer, DeviceBuffer, flat
 from keepstep.worker.transfer.protocol import (
@@ -29,7 +27,6 @@ from keepstep.worker.transfer.protocol import (
     MAX_REFUSAL_BYTES,
     REFUSED_PIECE,
     REQUEST,
-    STILL_OFFERED,
     parse_json,
     readable,
     send_json,
@@ -193,9 +190,7 @@ class StateServer:
                 {"refused": f"{key!r} has a different state on this source (step {offer.manifest.step})"},
             )
         else:
-            on_host = [buffer for buffer in buffers if isinstance(buffer, memoryview)]
-            reader = message.get("near") if len(on_host) == len(buffers) else None
-            self._stream(connection, offer, buffers, same_host.describe_buffers(on_host, reader))
+            self._stream(connection, offer, buffers)
 
     def _wait_for(self, key: str, sock: socket.socket, wait_s: float, after: int) -> _Offer | None:
         """Wait up to `wait_s` for an offer under `key` of a step later than `after`."""
@@ -216,13 +211,7 @@ class StateServer:
             if readable(sock, 0) and not socket.socket.recv(sock, 1, socket.MSG_PEEK):
                 raise ConnectionResetError("the target disconnected")
 
-    def _stream(
-        self,
-        connection: BulkConnection,
-        offer: _Offer,
-        buffers: Sequence[Buffer],
-        memory: dict[str, Any] | None,
-    ) -> None:
+    def _stream(self, connection: BulkConnection, offer: _Offer, buffers: Sequence[Buffer]) -> None:
         sock, chunks = connection.socket, 0
         self._on_chunk(chunks)
         with self._changed:
@@ -230,19 +219,12 @@ class StateServer:
                 return
             offer.users.add(connection)
         try:
-            send_json(sock, {"ready": True} if memory is None else {"ready": True, "memory": memory})
+            send_json(sock, {"ready": True})
             connection.set_timeout(STALL_TIMEOUT_S)
             request = bytearray(REQUEST.size)
             while True:
                 connection.receive_into(memoryview(request))
                 piece, offset, length = REQUEST.unpack(request)
-                if piece == STILL_OFFERED:
-                    self._on_chunk(offset)
-                    with self._changed:
-                        if offer.withdrawn:
-                            return
-                    sock.sendall(CHUNK.pack(piece, offset, length, 0))
-                    continue
                 fits = piece < len(buffers) and length <= _MAX_REQUEST_BYTES
                 if not fits or offset + length > buffers[piece].nbytes:
                     _reject(sock, f"piece {piece}, offset {offset}, {length} bytes: out of range")

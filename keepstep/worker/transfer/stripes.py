@@ -76,13 +76,6 @@ class StripeQueue:
                 self._changed.wait()
             return None
 
-    def put_back(self, source: int, stripe: Stripe) -> None:
-        """Put a stripe that was taken but not requested back at the front of its queue."""
-        with self._changed:
-            self._in_flight[source].remove(stripe)
-            self._queues[source].appendleft(stripe)
-            self._changed.notify_all()
-
     def mark_received(self, source: int, stripe: Stripe) -> None:
         """Record that the stripe is in place and verified."""
         with self._changed:

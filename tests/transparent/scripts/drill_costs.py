@@ -46,7 +46,6 @@ def scale_costs(case):
         elif LAYOUT == "fsdp":
             slow_down(MirrorReader, "read")
         else:  # as to another node, over a slow link
-            server.same_host.describe_buffers = lambda buffers, reader: None
             slow_down(server, "_read")
 
 

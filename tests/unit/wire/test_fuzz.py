@@ -205,7 +205,7 @@ BASE_REQUEST: dict[str, Any] = {"op": "stream", "key": KEY, "wait_s": 1, "identi
 @fuzz(0.02)
 @given(
     st.sampled_from(["manifest", "stream", "note", "?"]),
-    st.dictionaries(st.sampled_from([*BASE_REQUEST, "after", "held", "near"]), JSON, max_size=2),
+    st.dictionaries(st.sampled_from([*BASE_REQUEST, "after", "held"]), JSON, max_size=2),
     st.lists(st.tuples(st.integers(0, 7), st.integers(0, (1 << 64) - 1), st.integers(0, 40)), max_size=2),
 )
 def test_state_server_handles_arbitrary_requests(

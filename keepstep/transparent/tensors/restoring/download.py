@@ -193,7 +193,7 @@ class ReplicaConnection(Connection):
         names = set(values["regions"])
         regions = {index: data for index, data in missing.items() if specs[index].name in names}
         part = dataclasses.replace(manifest, tensors=tuple(specs[index] for index in regions))
-        # Reading another process's memory takes no longer than the fingerprints would.
+        # No link limits a copy within a node, so further sources would only add the cost of the fingerprints.
         is_local = values["node"] == session.identity.node and all(data.is_cpu for data in regions.values())
         if is_local or part.state_bytes < MIN_STRIPED_BYTES:
             return set()

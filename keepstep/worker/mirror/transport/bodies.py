@@ -22,10 +22,9 @@ from torch import Tensor
 from keepstep.wire.mirrors import MirrorEntry, MirrorExtent
 from keepstep.wire.transport.bulk import BulkConnection
 from keepstep.worker.mirror.transport.mapping import MirrorMapping
-from keepstep.worker.tensors.buffers import memory_of
+from keepstep.worker.tensors.buffers import address_of, memory_of
 from keepstep.worker.tensors.checksum import BLOCK_BYTES, checksum
 from keepstep.worker.transfer.pinned import DeviceReader
-from keepstep.worker.transfer.same_host import addresses
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
@@ -160,8 +159,7 @@ class BodyWriter:
 
 def copy_bytes(target: memoryview, source: memoryview) -> None:
     """Fill `target` from the start of `source`. Unlike an assignment, this releases the GIL."""
-    target_address, source_address = addresses([target, source])
-    ctypes.memmove(target_address, source_address, len(target))
+    ctypes.memmove(address_of(target), address_of(source), len(target))
 
 
 def is_intact(data: memoryview, table: bytes) -> bool:

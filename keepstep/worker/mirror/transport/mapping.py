@@ -14,7 +14,7 @@ from keepstep.wire.memory.mirror_memory import WINDOW_BYTES, RequestFile
 from keepstep.wire.mirrors import MirrorExtent, MirrorFile
 from keepstep.worker.process.counters import COUNTERS
 from keepstep.worker.process.cuda_graphs import tolerate_graph_capture
-from keepstep.worker.transfer.same_host import addresses
+from keepstep.worker.tensors.buffers import address_of
 
 _CUDA_HOST_REGISTER_PORTABLE = 1
 
@@ -105,7 +105,7 @@ class MirrorMapping:
 def _register(window: memoryview) -> None:
     if not hasattr(_runtime, "cudaHostRegister"):
         raise OSError("this build of PyTorch does not expose the CUDA runtime")
-    address = ctypes.c_void_p(addresses([window])[0])
+    address = ctypes.c_void_p(address_of(window))
     if code := _runtime.cudaHostRegister(address, ctypes.c_size_t(len(window)), _CUDA_HOST_REGISTER_PORTABLE):
         _runtime.cudaGetLastError()  # or PyTorch would raise the error at a later call
         raise OSError(f"cudaHostRegister returned error {code}; check the limit on locked memory (ulimit -l)")
@@ -115,4 +115,4 @@ def _unregister(window: memoryview, device: torch.device) -> bool:
     # A thread that has not selected a GPU would create a context on GPU 0.
     if _runtime.cudaSetDevice(device.index):
         return False
-    return not _runtime.cudaHostUnregister(ctypes.c_void_p(addresses([window])[0]))
+    return not _runtime.cudaHostUnregister(ctypes.c_void_p(address_of(window)))

@@ -75,7 +75,6 @@ def copy(
     stall_s: float = 5.0,
     cancelled: threading.Event | None = None,
     tls: ssl.SSLContext | None = None,
-    sockets_only: bool = True,
 ) -> tuple[Received, list[torch.Tensor]]:
     state = [torch.zeros(size, dtype=torch.uint8) for size in SIZES]
     views = [view(tensor) for tensor in state]
@@ -91,7 +90,6 @@ def copy(
             event,
             stall_s=stall_s,
             tls=tls,
-            sockets_only=sockets_only,
         )
         return received, state
     finally:
