@@ -122,7 +122,7 @@ TABLES = {
         "Four sources: a copy at 1 Gbit/s per connection": "{sources_1gbit_on_wall_s:.2f} s on, {sources_1gbit_off_wall_s:.2f} s off",
         "Four sources: a copy at 5 Gbit/s per connection": "{sources_5gbit_on_wall_s:.2f} s on, {sources_5gbit_off_wall_s:.2f} s off",
         "Four sources: CPU time of a copy without a limit": "{sources_unlimited_on_cpu_s:.2f} s on, {sources_unlimited_off_cpu_s:.2f} s off",
-        "Prestarted processes: a successor's CPU time in an FSDP2 recovery, without drills": "{prestart_on_cpu_s:.1f} s on, {prestart_off_cpu_s:.1f} s off",
+        "Prestarted processes: a successor's CPU time in a recovery of Trainer with FSDP2, without drills": "{prestart_on_cpu_s:.1f} s on, {prestart_off_cpu_s:.1f} s off",
         "Prestarted processes: duration of that recovery": "{prestart_on_wall_s:.1f} s on, {prestart_off_wall_s:.1f} s off",
         "CPU priorities: step time during the first drills, relative to later steps": "{priorities_on_slowdown:.2f} on, {priorities_off_slowdown:.2f} off",
         "CPU priorities: duration of those drills": "{priorities_on_drills_s:.1f} s on, {priorities_off_drills_s:.1f} s off",

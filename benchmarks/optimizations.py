@@ -76,9 +76,8 @@ def transfers(repeats: int) -> Figures:
 
 
 def prestart(repeats: int) -> Figures:
-    """Compare recoveries of an FSDP2 job whose survivor restarts. Both jobs have a fork server."""
-    arguments = ("--width", "64", "--layers", "6", "--backend", "eager")
-    script = SCRIPT.with_name("compiled_fsdp_job.py")
+    """Compare recoveries of a Trainer job with FSDP2, whose survivor restarts. Both jobs have a fork server."""
+    arguments = ("--rows", "2000", "--tiny", "--fsdp")
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         # As on GPUs, the shard group's collectives are not logged.
@@ -87,7 +86,7 @@ def prestart(repeats: int) -> Figures:
         for is_on in (True, False):
             # Drills would take the pauses between a job's turns for long steps, and wait for the next one.
             command = (*launcher("prestart", is_on), "--drill-interval", "0")
-            jobs[is_on] = stack.enter_context(stepped_job(folder / str(is_on), command, arguments, script))
+            jobs[is_on] = stack.enter_context(stepped_job(folder / str(is_on), command, arguments))
             settle(jobs[is_on])
         return compare("prestart", lambda is_on: restart_in_place(jobs[is_on], is_on), repeats)
 

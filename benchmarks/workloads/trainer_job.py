@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+import accelerate
 import transformers
 from transformers.trainer_utils import get_last_checkpoint
 
@@ -67,6 +68,13 @@ def keep_loss(losses: list[Any], count: int, model: Any, inputs: Any, output: An
         losses.append(losses[-1].clone())
 
 
+def sharding_arguments() -> dict[str, Any]:
+    """Return the training arguments for FSDP2 on CPUs. Accelerate shards only on its path for GPUs."""
+    os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"
+    accelerate.PartialState._prepare_backend = lambda *_: ("gloo", accelerate.DistributedType.MULTI_GPU)
+    return {"fsdp": True, "fsdp_config": {"version": 2}, "save_strategy": "no"}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("address")
@@ -76,6 +84,7 @@ def main() -> None:
     parser.add_argument(
         "--history", type=int, default=0, help="keep every loss, and this many after two steps"
     )
+    parser.add_argument("--fsdp", action="store_true", help="shard the model, and save no checkpoints")
     options = parser.parse_args()
     transformers.set_seed(0)
     if options.tiny:
@@ -94,13 +103,13 @@ def main() -> None:
     rows = [
         {"input_ids": text[at : at + TOKENS], "labels": text[at : at + TOKENS]} for at in range(options.rows)
     ]
+    layout = sharding_arguments() if options.fsdp else {"use_cpu": True, "ddp_backend": "gloo"}
     arguments = transformers.TrainingArguments(
         "checkpoints",
-        use_cpu=True,
-        ddp_backend="gloo",
         per_device_train_batch_size=BATCH,
         save_steps=SAVE_STEPS,
         save_total_limit=1,
+        **layout,
     )
     time_snapshots()
     os.makedirs("checkpoints", exist_ok=True)
