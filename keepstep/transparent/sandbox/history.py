@@ -15,6 +15,10 @@ from keepstep.system.process_start import process_start_ns
 from keepstep.transparent.sandbox import kernel
 
 ANY_FILE = "*"  # in `History.missed`, for a directory in which the setup has missed too many files to list
+# A history is stored as a JSON list of these fields. Release 0.2.0 stored only the required ones, and releases up to
+# 0.4.0 stored no inputs.
+_REQUIRED_FIELDS = ("started_ns", "first_commit_ns", "preceding", "directories", "host", "written", "pauses")
+_STORED_FIELDS = (*_REQUIRED_FIELDS, "found", "missed", "inputs")
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,21 +50,31 @@ class History:
     inputs: str = ""
 
     def encode(self) -> bytes:
-        fields = [self.started_ns, self.first_commit_ns, sorted(self.preceding), self.directories, self.host]
-        lookups = [sorted(self.found), sorted(self.missed), self.inputs]
-        return json.dumps([*fields, self.written, self.pauses, *lookups], separators=(",", ":")).encode()
+        values = [getattr(self, name) for name in _STORED_FIELDS]
+        return json.dumps(
+            values, separators=(",", ":"), default=sorted
+        ).encode()  # a set becomes a sorted list
 
     @classmethod
     def decode(cls, data: bytes) -> History:
         """Raises ValueError."""
-        started_ns, first_commit_ns, preceding, directories, host, written, pauses, *lookups = json.loads(
-            data
+        values = json.loads(data)
+        if len(values) < len(_REQUIRED_FIELDS):
+            raise ValueError(f"a file history has only {len(values)} fields")
+        stored = dict(zip(_STORED_FIELDS, values, strict=False))
+        pauses = stored["pauses"]
+        return cls(
+            started_ns=stored["started_ns"],
+            first_commit_ns=stored["first_commit_ns"],
+            preceding=frozenset(stored["preceding"]),
+            directories=tuple(stored["directories"]),
+            host=stored["host"],
+            written=tuple(stored["written"]),
+            pauses=None if pauses is None else tuple(map(tuple, pauses)),
+            found=frozenset(stored.get("found", ())),
+            missed=frozenset(stored.get("missed", ())),
+            inputs=stored.get("inputs", ""),
         )
-        paths = (frozenset(preceding), tuple(directories), host, tuple(written))
-        found, missed = map(frozenset, lookups[:2] or ((), ()))  # release 0.2.0 recorded none
-        inputs = lookups[2] if lookups[2:] else ""  # nor did releases up to 0.4.0
-        pauses = None if pauses is None else tuple(map(tuple, pauses))
-        return cls(started_ns, first_commit_ns, *paths, pauses, found, missed, inputs)
 
     def resumed(self, pauses: Iterable[tuple[int, int]]) -> History:
         """Return the history for a job that continues from a checkpoint."""
