@@ -34,6 +34,7 @@ from keepstep.transparent.collectives.operations.results import ResultRenaming
 from keepstep.transparent.problems import RestoreError, list_reasons
 from keepstep.transparent.records import CommitRecord, CommitState, Waypoint
 from keepstep.transparent.snapshot.images.comparison import paths
+from keepstep.transparent.snapshot.images.fields import ImportLocation, variable_names
 from keepstep.transparent.snapshot.images.image import (
     Image,
     decode,
@@ -266,13 +267,14 @@ class RecordAdaptation:
 
     def _late_modules(self, saved: Image, first: Image) -> list[str]:
         """Return the edited modules that were imported during training. Their initial variables are unknown."""
-        late = {*saved.table[saved.header.root].meta} - {*first.table[first.header.root].meta}
+        late = set(variable_names(saved.table[saved.header.root]))
+        late -= set(variable_names(first.table[first.header.root]))
         return [name for name, edit in self._edits.items() if name in late and not edit.is_cosmetic]
 
     def _check_modules(self, image: Image, late: list[str], report: ChangeReport) -> None:
         report.applied += [f"the variables of {name} have their initial values again" for name in late]
         for node in image.table.values():
-            if node.kind == "class" and node.meta[0] in late:
+            if node.kind == "class" and ImportLocation.of(node).module in late:
                 report.refuse(
                     f"{node.name} is in use, and its edited module was first imported during training"
                 )

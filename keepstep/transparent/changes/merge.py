@@ -49,6 +49,7 @@ from keepstep.transparent.changes.versions import (
 from keepstep.transparent.external import placeholders
 from keepstep.transparent.process import clocks
 from keepstep.transparent.snapshot.images.comparison import paths
+from keepstep.transparent.snapshot.images.fields import GENERATOR_CODE_LABEL, BoxChildren, BoxMeta, only_child
 from keepstep.transparent.snapshot.images.image import Image, without_roots
 from keepstep.transparent.snapshot.images.memory_map import BlockIndex, MemoryMap
 from keepstep.transparent.snapshot.images.nodes import (
@@ -122,7 +123,7 @@ class HeapMerge:
         self.changes.pop((holder.saved, label), None)
         self.report.kept = [text for text in self.report.kept if not text.startswith(f"{readable(path)} ")]
         if type(value) is list and old is not None:
-            items = [*old.children[:2], *map(self._stored, value)]
+            items = [*BoxChildren.of(old).head, *map(self._stored, value)]
             children[label] = self._add(old._replace(children=items, identities=None))
         elif value != saved:
             children[label] = self._stored(value)
@@ -210,7 +211,7 @@ class HeapMerge:
         if saved.kind in ("tensor", "stored") or storage_of(saved) is not None:
             self._merge_tensor(found)
         elif saved.kind == "generator":
-            if self._is_same(old, fresh, ("part", 0)):
+            if self._is_same(old, fresh, GENERATOR_CODE_LABEL):
                 self._merge_children(found)
         elif has_same_meta(first, new) and self._are_same(old, fresh):
             if saved.kind == "scope" and found.parent is not None and tuple(old) != tuple(fresh):
@@ -396,7 +397,7 @@ class HeapMerge:
     ) -> Any:
         """Merge a local variable that a nested function has begun or ceased to use, which puts it in a cell."""
         own, old, fresh = (
-            node.children[0] if (node := node_of(image, child)) and _is_cell(node) else child
+            only_child(node) if (node := node_of(image, child)) and _is_cell(node) else child
             for image, child in ((self._saved, saved), (self._first, first), (self._new, new))
         )
         if not self._versions.is_same_in_new(old, fresh):
@@ -494,7 +495,7 @@ class HeapMerge:
 
 def _has_names(node: HeapNode, children: Children) -> bool:
     """Return whether a node's children have names or keys, so that single ones can be added and removed."""
-    if node.kind != "box" or node.meta[0] not in MAPPINGS:
+    if node.kind != "box" or BoxMeta.of(node).base not in MAPPINGS:
         return node.kind in SCOPES
     return not any(label[0] == "nth value" for label in children)
 

@@ -17,9 +17,20 @@ from keepstep.transparent.changes.versions import (
     ABSENT,
     HeapVersions,
     NodeVersions,
+    generator_code,
     is_loader_state,
     name_of,
     node_of,
+)
+from keepstep.transparent.snapshot.images.fields import (
+    STATE_LABEL,
+    BoxChildren,
+    CodeSource,
+    GeneratorChildren,
+    ImportLocation,
+    ReducedChildren,
+    RuleChildren,
+    argument_label,
 )
 from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.images.nodes import HeapNode, edges, links
@@ -27,9 +38,13 @@ from keepstep.transparent.snapshot.images.pages import unpack
 from keepstep.transparent.snapshot.modules import find, is_user_class
 
 #: The label of what a pickled iterator iterates over.
-ITERABLE = ("part", 4)
+ITERABLE = argument_label(0)
 #: The label of the position in each kind of pickled iterator.
-POSITIONS = {"iterator": ("part", 0), "builtins.enumerate": ("part", 5), "itertools.count": ("part", 4)}
+POSITIONS = {
+    "iterator": STATE_LABEL,
+    "builtins.enumerate": argument_label(1),
+    "itertools.count": argument_label(0),
+}
 
 _READING_METHOD = re.compile(r"__(iter|next|getitem|call)__|next_batch")
 _LIBRARY_STREAM = re.compile(r"keepstep\.transparent\.integrations\..*(Stream|Reader|Batches)$")
@@ -72,10 +87,11 @@ def _ends_path(node: HeapNode) -> bool:
 
 
 def _class_of(image: Image, node: HeapNode) -> type | None:
-    declared = node_of(image, node.children[0]) if node.kind == "box" else None
+    declared = node_of(image, BoxChildren.of(node).cls) if node.kind == "box" else None
     if declared is None or declared.kind not in ("class", "named"):
         return None
-    found = find(*declared.meta[:2])
+    location = ImportLocation.of(declared)
+    found = find(location.module, location.qualname)
     return found if isinstance(found, type) else None
 
 
@@ -93,13 +109,9 @@ class ReaderInputs:
         classes: dict[type, list[int]] = {}
         for key in self._held:
             node = image.table[key]
-            if (
-                node.kind in ("generator", "function")
-                and node.meta
-                and (code := node_of(image, node.children[0]))
-            ):
+            if (source := CodeSource.of(node)) and (code := node_of(image, source.code)):
                 self._readers.add(key)
-                self._add_code(unpack(code.meta), getattr(sys.modules.get(node.meta[0]), "__dict__", {}))
+                self._add_code(unpack(code.meta), getattr(sys.modules.get(source.module), "__dict__", {}))
             elif (cls := _class_of(image, node)) is not None:
                 classes.setdefault(cls, []).append(key)
         self._readers.update(root if type(root) is list else ())
@@ -167,14 +179,17 @@ def epoch_samples(image: Image, state: int) -> int | None:
     for key in reachable(image, roots, [attribute(image, [state], "_dataset")]):
         node = image.table[key]
         if node.kind == "generator" and node.name == "RandomSampler.__iter__":
-            code = unpack(image.table[node.children[0][0]].meta)
-            lengths.append(dict(zip(code.co_varnames, node.children[1:], strict=False)).get("n"))
-        elif node.name == "iterator" and (items := node_of(image, child := node.children[4])) is not None:
-            indices = plain_value(image, child)
+            names = generator_code(image, node).co_varnames
+            lengths.append(dict(zip(names, GeneratorChildren.of(node).values, strict=False)).get("n"))
+        elif node.name == "iterator":
+            iterable = ReducedChildren.of(node).iterable
+            if (items := node_of(image, iterable)) is None:
+                continue
+            indices = plain_value(image, iterable)
             if type(indices) is range:
                 lengths.append(indices.stop)
             elif items.kind == "box":
-                lengths.append(len(items.children) - 2)
+                lengths.append(len(BoxChildren.of(items).contents))
         elif node.name == "builtins.dict":
             lengths.append(attribute(image, [key], "num_samples"))
     return max((length for length in lengths if type(length) is int), default=None)
@@ -196,7 +211,7 @@ def script_readers(versions: HeapVersions) -> Iterator[ReaderInputs]:
         node = saved.table[found.saved]
         # A context manager holds its generator as `gen`, and that reads no data.
         if node.kind == "generator" and node.meta and found.label != ("key", "gen"):
-            if is_script_code(unpack(saved.table[node.children[0][0]].meta)):
+            if is_script_code(generator_code(saved, node)):
                 yield ReaderInputs(saved, [found.saved])
         elif (
             (cls := _class_of(saved, node)) is not None
@@ -209,7 +224,9 @@ def script_readers(versions: HeapVersions) -> Iterator[ReaderInputs]:
 def files_being_read(image: Image) -> set[str]:
     """Return the names of the files that are open for reading only."""
     states = (
-        node.children[1] for node in image.table.values() if node.kind == "rule" and node.name == "_io.FileIO"
+        RuleChildren.of(node).state
+        for node in image.table.values()
+        if node.kind == "rule" and node.name == "_io.FileIO"
     )
     return {
         state[0] for state in states if type(state) is tuple and type(state[0]) is str and state[1] == "rb"

@@ -10,6 +10,12 @@ from types import CodeType
 from typing import Any
 
 from keepstep.transparent.changes.sources import SourceEdit, instruction_at, interface_of
+from keepstep.transparent.snapshot.images.fields import (
+    CodeSource,
+    GeneratorMeta,
+    variable_names,
+    variables_of,
+)
 from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.images.nodes import HeapNode, Table, is_inline
 from keepstep.transparent.snapshot.images.pages import pack_code, unpack
@@ -30,12 +36,14 @@ def relocate(image: Image, edits: Mapping[str, SourceEdit], own: Image) -> Image
     """
     table, omissions = dict(image.table), list(image.header.omissions)
     for key, node in image.table.items():
-        if node.kind in ("function", "generator") and node.meta and (edit := edits.get(node.meta[0])):
-            table |= _with_new_code(key, image.table, edit)
-        elif node.kind == "scope" and node.name == BOOKKEEPING and "compiler" in node.meta and edits:
-            children, index = list(node.children), node.meta.index("compiler")
-            children[index], is_complete = _compiler_state(children[index], edits)
-            table[key] = node._replace(children=children, identities=None)
+        if (source := CodeSource.of(node)) and (edit := edits.get(source.module)):
+            table |= _with_new_code(key, source, image.table, edit)
+        elif (
+            node.kind == "scope" and node.name == BOOKKEEPING and "compiler" in variable_names(node) and edits
+        ):
+            variables = variables_of(node)
+            variables["compiler"], is_complete = _compiler_state(variables["compiler"], edits)
+            table[key] = node._replace(children=list(variables.values()), identities=None)
             if not is_complete:
                 omissions.append(
                     "torch.compile may compile the edited files for other input sizes than before"
@@ -46,14 +54,14 @@ def relocate(image: Image, edits: Mapping[str, SourceEdit], own: Image) -> Image
     return dataclasses.replace(image, header=header, table=table)
 
 
-def _with_new_code(key: int, table: Table, edit: SourceEdit) -> Table:
+def _with_new_code(key: int, source: CodeSource, table: Table, edit: SourceEdit) -> Table:
     """Return the new nodes of a function or generator and of its code."""
     node = table[key]
 
     def name_of(code: CodeType) -> str:
-        return f"{node.meta[0]}.{code.co_qualname}:{code.co_firstlineno}"
+        return f"{source.module}.{code.co_qualname}:{code.co_firstlineno}"
 
-    if (link := node.children[0]) is None:  # a restore imports it
+    if (link := source.code) is None:  # a restore imports it
         old = next((code for code in edit.old.codes if name_of(code) == node.name), None)
     else:
         old = unpack(table[link[0]].meta)
@@ -65,12 +73,12 @@ def _with_new_code(key: int, table: Table, edit: SourceEdit) -> Table:
     if node.kind == "function":
         changed = {key: node._replace(name=name_of(new))}
     else:
-        module, (state, address) = node.meta
-        offset = address - CodeType.__basicsize__
+        meta = GeneratorMeta.of(node)
+        offset = meta.instruction - CodeType.__basicsize__
         if edit.is_edited(old) or (moved := edit.new_instruction(old, offset)) is None:
             return outdated
-        address += moved.offset - instruction_at(old, offset).offset
-        changed = {key: node._replace(meta=(module, (state, address)))}
+        instruction = meta.instruction + moved.offset - instruction_at(old, offset).offset
+        changed = {key: node._replace(meta=meta._replace(instruction=instruction).stored())}
     if link is not None:
         name = f"{new.co_qualname}:{new.co_firstlineno}"
         changed[link[0]] = table[link[0]]._replace(name=name, meta=pack_code(new))
@@ -79,9 +87,12 @@ def _with_new_code(key: int, table: Table, edit: SourceEdit) -> Table:
 
 def _thread_labels(root: HeapNode, own: HeapNode) -> tuple[str, ...]:
     """Return the labels of the roots. A thread's has a digest of its line numbers, so threads are matched in order."""
-    unused, labels = [label for label in own.meta if label not in root.meta], []
-    for label in root.meta:
-        others = () if label in own.meta else unused
+    saved_labels = variable_names(root)
+    own_labels = variable_names(own)
+    unused = [label for label in own_labels if label not in saved_labels]
+    labels = []
+    for label in saved_labels:
+        others = () if label in own_labels else unused
         same = [other for other in others if _THREAD_SITE.sub("", other) == _THREAD_SITE.sub("", label)]
         labels.append(unused.pop(unused.index(same[0])) if same else label)
     return tuple(labels)

@@ -14,8 +14,9 @@ from torch.optim import Optimizer
 from keepstep.inputs.secret_values import conceal
 from keepstep.transparent.changes.storages import shape_of
 from keepstep.transparent.changes.versions import ABSENT, NodeVersions, name_of, node_of
+from keepstep.transparent.snapshot.images.fields import BoxChildren, ImportLocation, TensorMeta
 from keepstep.transparent.snapshot.images.image import Image
-from keepstep.transparent.snapshot.images.nodes import HeapNode
+from keepstep.transparent.snapshot.images.nodes import BOXES, HeapNode
 from keepstep.transparent.snapshot.large_data.pools import loads
 
 _MAX_VALUE_CHARS = 120
@@ -138,7 +139,7 @@ def readable(path: str) -> str:
 
 def is_definition(node: HeapNode) -> bool:
     """Return whether a node is code or an import. The edited file is listed in its place."""
-    is_module = node.kind == "named" and not node.meta[1]
+    is_module = node.kind == "named" and not ImportLocation.of(node).qualname
     return is_module or node.kind in ("class", "code", "function", "marker", "variables")
 
 
@@ -149,6 +150,11 @@ def plain_value(image: Image, child: Any) -> Any:
     return loads(node.meta) if node.kind == "value" else ABSENT
 
 
+def _is_list_of_plain_values(node: HeapNode) -> bool:
+    is_list = node.kind in BOXES and node.name == "builtins.list"
+    return is_list and not any(type(child) is list for child in node.children)
+
+
 def shown(image: Image, child: Any) -> str:
     """Describe a child in a few words."""
     node, value = node_of(image, child), plain_value(image, child)
@@ -157,11 +163,11 @@ def shown(image: Image, child: Any) -> str:
     elif node.kind == "marker":
         text = _NOT_SET if node.name == "empty" else "unused"
     elif (shape := shape_of(node)) is not None:
-        form, details, requires_grad, _ = node.meta[0]
-        layout = f"{details[0][0]} {list(shape)}" if form == "dense" else list(shape)
-        text = f"a {'trainable ' if requires_grad else ''}{layout} tensor"
-    elif node.name == "builtins.list" and not any(type(item) is list for item in node.children):
-        text = repr(node.children[2:])
+        meta = TensorMeta.of(node)
+        layout = f"{meta.geometry.dtype} {list(shape)}" if meta.form == "dense" else list(shape)
+        text = f"a {'trainable ' if meta.requires_grad else ''}{layout} tensor"
+    elif _is_list_of_plain_values(node):
+        text = repr(BoxChildren.of(node).items)
     else:
         text = (
             node.name if node.kind in ("class", "function", "named") else f"<{node.name.rpartition('.')[2]}>"

@@ -20,7 +20,8 @@ from keepstep.transparent.changes.positions import ITERABLE, POSITIONS, RunningL
 from keepstep.transparent.changes.report import ChangeKind, Place, SettingChange, plain_value, readable
 from keepstep.transparent.changes.usage import ScriptUsage
 from keepstep.transparent.changes.versions import ABSENT, LOADER_INPUTS, HeapVersions, NodeVersions, node_of
-from keepstep.transparent.snapshot.images.nodes import edges
+from keepstep.transparent.snapshot.images.fields import BoxChildren, ReducedChildren
+from keepstep.transparent.snapshot.images.nodes import HeapNode, edges
 from keepstep.worker.tensors.schedules import STRUCTURAL_OPTIONS
 
 # A loader or its sampler reads these when an epoch begins. They leave the number of its batches alone.
@@ -172,18 +173,21 @@ class ChangeReview:
         """A list that a loop runs over may only change in the items that are still to come."""
         versions, holder = self._versions, change.holder
         old, new = versions.first.table[holder.first], versions.new.table[holder.new]
-        end = 2 + self._consumed[holder.saved]
-        if (
-            old.kind == new.kind == "box"
-            and len(new.children) >= end
-            and all(map(versions.is_same_in_new, old.children[:end], new.children[:end]))
-        ):
+        if old.kind == new.kind == "box" and self._start_alike(old, new, self._consumed[holder.saved]):
             return
         # The items of a large list cannot be compared. Without a new path, they are taken to be shuffled anew.
         if self._is_reordering(change) or (old.kind == "large" and not self._has_new_text):
             self._warn(self.skipped, change, "the running loop continues in its saved order")
         else:
             self._refuse(change, "a loop over the old items is running")
+
+    def _start_alike(self, old: HeapNode, new: HeapNode, count: int) -> bool:
+        """Return whether the two setups' sequences have the same class, attributes and first `count` items."""
+        was = BoxChildren.of(old)
+        now = BoxChildren.of(new)
+        old_start = [was.cls, was.attributes, *was.contents[:count]]
+        new_start = [now.cls, now.attributes, *now.contents[:count]]
+        return len(now.contents) >= count and all(map(self._versions.is_same_in_new, old_start, new_start))
 
     def _is_reordering(self, change: SettingChange) -> bool:
         old = self._versions.first.table[change.holder.first]
@@ -226,10 +230,16 @@ class ChangeReview:
         """The number of items that a loop has taken, by sequence. A library's finished list of micro-batches is left out."""
         saved, consumed = self._versions.saved, {}
         for node in saved.table.values():
-            if node.name == "iterator" and (items := node_of(saved, node.children[4])) is not None:
-                count = node.children[0] or 0
-                if items.kind != "box" or count < len(items.children) - 2 or not self._usage.has_library_loop:
-                    consumed[node.children[4][0]] = count
+            if node.name != "iterator":
+                continue
+            iterator = ReducedChildren.of(node)
+            if (items := node_of(saved, iterator.iterable)) is None:
+                continue
+            count = iterator.state or 0
+            is_finished = items.kind == "box" and count >= len(BoxChildren.of(items).contents)
+            if not (is_finished and self._usage.has_library_loop):
+                [key] = iterator.iterable
+                consumed[key] = count
         return consumed
 
     # ---- the positions at the first step --------------------------------------------------------

@@ -23,6 +23,7 @@ from keepstep.transparent.changes.report import ChangeKind, plain_value
 from keepstep.transparent.changes.review import SetupCauses
 from keepstep.transparent.changes.usage import is_script_code, mentioned_names
 from keepstep.transparent.changes.versions import ABSENT, HeapVersions, NodeVersions, node_of
+from keepstep.transparent.snapshot.images.fields import BoxChildren, BoxMeta
 from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.images.nodes import edges
 from keepstep.worker.process.heap import tracked_objects
@@ -201,8 +202,8 @@ def _plain(image: Image, child: Any, depth: int = 0) -> Any:
     node = node_of(image, child)
     if node is None or node.kind != "box" or node.name not in _CONTAINERS or depth == _MAX_DEPTH:
         return plain_value(image, child)
-    items = [_plain(image, item, depth + 1) for item in node.children[2:]]
+    items = [_plain(image, item, depth + 1) for item in BoxChildren.of(node).items]
     if any(item is ABSENT for item in items):
         return ABSENT
-    is_mapping = node.meta[0] == "dict"
+    is_mapping = BoxMeta.of(node).base == "dict"
     return _CONTAINERS[node.name](dict(zip(items[::2], items[1::2], strict=True)) if is_mapping else items)

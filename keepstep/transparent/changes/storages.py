@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from keepstep.transparent.snapshot.images.fields import ArrayMeta, StorageMeta, TensorMeta
 from keepstep.transparent.snapshot.images.nodes import HeapNode, Table, edges, links
 from keepstep.transparent.tensors.storages import memory, pages
 from keepstep.transparent.tensors.storages.slots import StorageFlag
@@ -15,13 +16,13 @@ from keepstep.transparent.tensors.storages.slots import StorageFlag
 def storage_of(node: HeapNode) -> Any:
     """Return the description of the storage that holds a node's data, or None."""
     if node.kind == "array":
-        return node.meta[4] if node.meta[0] == "stored" else None
+        return ArrayMeta.of(node).storage
     return node.meta if node.kind == "storage" else None
 
 
 def is_trained(description: Any) -> bool:
     """Return whether a storage is part of an optimizer's parameters or state."""
-    return description is not None and description[0] == "replica"
+    return StorageMeta(description).form == "replica"
 
 
 def model_tensors(table: Table) -> set[int]:
@@ -49,10 +50,12 @@ def is_module_dict(node: HeapNode) -> bool:
 
 def shape_of(node: HeapNode) -> tuple[int, ...] | None:
     """Return the shape of a dense or distributed tensor."""
-    if node.kind != "tensor" or node.meta[0][0] not in ("dense", "distributed"):
+    if node.kind != "tensor":
         return None
-    form, details = node.meta[0][:2]
-    return details[0][2] if form == "dense" else details[0]
+    meta = TensorMeta.of(node)
+    if meta.form == "dense":
+        return meta.geometry.shape
+    return meta.wrapper.shape if meta.form == "distributed" else None
 
 
 class StorageVersions:
@@ -65,24 +68,30 @@ class StorageVersions:
 
     def is_constant(self, saved: Any, first: Any) -> bool:
         """Return whether the old run has not written a storage since its setup."""
-        if saved[0] != "slot":
-            return saved[0] in ("bytes", "empty") and saved == first
-        return bool(self._saved.rows[saved[1]].flags & StorageFlag.INITIAL)
+        storage = StorageMeta(saved)
+        if storage.slot is None:
+            return storage.form in ("bytes", "empty") and saved == first
+        return bool(self._saved.rows[storage.slot].flags & StorageFlag.INITIAL)
 
     def differs(self, saved: Any, new: Any) -> bool:
         """Return whether the new run has built other contents for a constant storage."""
-        if new is None or not saved[0] == new[0] == "slot":
+        saved_slot = StorageMeta(saved).slot
+        new_slot = StorageMeta(new).slot
+        if saved_slot is None or new_slot is None:
             return saved != new
-        return _fingerprint(self._saved.rows[saved[1]]) != _fingerprint(self._new_row(new[1]))
+        return _fingerprint(self._saved.rows[saved_slot]) != _fingerprint(self._new_row(new_slot))
 
     def adopt(self, node: HeapNode) -> HeapNode:
         """Return a node of the new run as the merged snapshot needs it, with a slot of its own for its storage."""
-        if (description := storage_of(node)) is None or description[0] != "slot":
+        storage = StorageMeta(storage_of(node))
+        if storage.slot is None:
             return node
-        slot = self._saved.header["next_slot"] + description[1]
-        self._added[slot] = self._new_row(description[1])._replace(slot=slot)
-        description = ("slot", slot, *description[2:])
-        return node._replace(meta=description if node.kind == "storage" else (*node.meta[:4], description))
+        slot = self._saved.header["next_slot"] + storage.slot
+        self._added[slot] = self._new_row(storage.slot)._replace(slot=slot)
+        description = storage.with_slot(slot)
+        if node.kind == "storage":
+            return node._replace(meta=description)
+        return node._replace(meta=ArrayMeta.of(node).with_storage(description))
 
     def forget_adopted(self) -> None:
         """Prepare for another merge."""

@@ -7,12 +7,19 @@ import re
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from types import CodeType
 from typing import Any
 
 from keepstep.transparent.changes.relocation import OUTDATED
 from keepstep.transparent.changes.storages import StorageVersions, storage_of
 from keepstep.transparent.external import placeholders
 from keepstep.transparent.snapshot.images.comparison import ADOPTED, alike, essence_of, format_path
+from keepstep.transparent.snapshot.images.fields import (
+    ArrayMeta,
+    BoxMeta,
+    GeneratorChildren,
+    generator_value_index,
+)
 from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.images.nodes import BOXES, HeapNode, edges, has_address, is_member
 from keepstep.transparent.snapshot.images.pages import pack, unpack
@@ -180,12 +187,19 @@ class HeapVersions:
         return common
 
 
+def generator_code(image: Image, node: HeapNode) -> CodeType:
+    """Return the code of a suspended generator."""
+    [key] = GeneratorChildren.of(node).code
+    return unpack(image.table[key].meta)
+
+
 def variable_name(image: Image, node: HeapNode, label: Any) -> str | None:
     """Like `name_of`, but also for the slots of a generator, which follow its code."""
     if node.kind != "generator":
         return name_of(label)
-    names = unpack(image.table[node.children[0][0]].meta).co_varnames
-    return names[label[1] - 1] if 0 < label[1] <= len(names) else None
+    names = generator_code(image, node).co_varnames
+    index = generator_value_index(label)
+    return names[index] if index is not None and index < len(names) else None
 
 
 def is_loader_state(node: HeapNode) -> bool:
@@ -205,7 +219,7 @@ def is_opaque(node: HeapNode) -> bool:
 
 
 def _is_mutable(node: HeapNode) -> bool:
-    return node.kind in BOXES and node.meta[0] not in ("tuple", "frozenset")
+    return node.kind in BOXES and BoxMeta.of(node).base not in ("tuple", "frozenset")
 
 
 def _common_links(left: Image, ours: int, right: Image, theirs: int) -> list[tuple[Any, int, int | None]]:
@@ -233,7 +247,9 @@ def has_same_meta(ours: HeapNode, theirs: HeapNode) -> bool:
         decode: Any = unpack if ours.kind == "code" else loads
         return (decode(ours.meta) == decode(theirs.meta)) is True
     if storage_of(ours) is not None:
-        return ours.kind == "storage" or ours.meta[:4] == theirs.meta[:4]
+        if ours.kind == "storage":
+            return True
+        return ArrayMeta.of(ours).with_storage(None) == ArrayMeta.of(theirs).with_storage(None)
     return pack(essence_of(ours)) == pack(essence_of(theirs))
 
 

@@ -18,9 +18,22 @@ import torch
 
 from keepstep.transparent.snapshot import Difference, Image, compare
 from keepstep.transparent.snapshot.images.comparison import Pair, alike, difference_at, pairs
+from keepstep.transparent.snapshot.images.fields import (
+    ArrayChildren,
+    ArrayMeta,
+    BoxChildren,
+    BoxMeta,
+    GeneratorChildren,
+    HistoryChildren,
+    HistoryState,
+    PoolMeta,
+    ReducedChildren,
+    StorageMeta,
+    TensorMeta,
+    column_orders,
+)
 from keepstep.transparent.snapshot.images.nodes import BOXES, HeapNode, is_inline, links
 from keepstep.transparent.snapshot.large_data.blocks import RecordForm, read_page
-from keepstep.transparent.snapshot.large_data.histories import HistoryState
 from keepstep.transparent.snapshot.large_data.pools import Content, loads, page_data
 from keepstep.transparent.snapshot.modules import type_name
 from keepstep.transparent.tensors.division import slot_of_region
@@ -32,7 +45,6 @@ from keepstep.worker.tensors.tensors import dtype_named
 VALUES = "values"
 _OTHER_VALUES = ("<some values>", "<other values>")
 _OWN_BYTES = ("bytes", "empty", "slot", "scratch")  # descriptions of the storages that no optimizer holds
-_STATE, _SOURCE = 0, 4  # an iterator's children: its position, and what it iterates over
 
 
 class _View(NamedTuple):
@@ -74,9 +86,10 @@ class _Snapshot:
 
     def row(self, description: Any) -> pages.StorageRow | None:
         """Return the content or the fingerprint of a storage, unless an optimizer holds it."""
-        if description and description[0] == "bytes":
-            return pages.StorageRow(-1, len(description[1]), 0, "", (description[1],))
-        return self._rows.get(description[1]) if description and description[0] == "slot" else None
+        storage = StorageMeta(description)
+        if storage.data is not None:
+            return pages.StorageRow(-1, len(storage.data), 0, "", (storage.data,))
+        return None if storage.slot is None else self._rows.get(storage.slot)
 
     def storage_of(self, node: HeapNode) -> Any:
         """Return the description of the storage that a tensor or an array views."""
@@ -91,24 +104,25 @@ class _Snapshot:
             self.expand_blocks(key, kept=0)
         if node.kind != "large":
             return
-        head, columns = 2 + len(node.meta[1]), []
-        for order, (pool,) in zip(node.meta[3], node.children[head:], strict=True):
-            _, content, _, digests = self.table[pool].meta[:4]
-            if content != Content.FLAT.value or not digests:
+        box = BoxChildren.of(node)
+        columns = []
+        for order, (pool_key,) in zip(column_orders(node), box.items, strict=True):
+            pool = PoolMeta.of(self.table[pool_key])
+            if pool.content != Content.FLAT.value or not pool.page_digests:
                 return
-            items = [item for digest in digests for item in loads(page_data(self.image.data[digest]))]
+            items = [
+                item for digest in pool.page_digests for item in loads(page_data(self.image.data[digest]))
+            ]
             if not all(map(is_inline, items)):
                 return
             positions = None if order is None else array("I", bytes(page_data(self.image.data[order])))
             columns.append(items if positions is None else [items[position] for position in positions])
-        children = [*node.children[:head], *chain.from_iterable(zip(*columns, strict=True))]
-        self.table[key] = node._replace(kind="box", meta=node.meta[:3], children=children)
+        children = [*box.head, *chain.from_iterable(zip(*columns, strict=True))]
+        self.table[key] = node._replace(kind="box", meta=tuple(BoxMeta.of(node)), children=children)
 
     def blocks(self, key: int) -> list[HeapNode]:
         """Return the blocks of a history."""
-        node = self.table[key]
-        children = node.children[2 + len(node.meta[1]) :][: HistoryState(*node.meta[3]).block_count]
-        return [self.table[block] for (block,) in children]
+        return [self.table[block] for (block,) in HistoryChildren.of(self.table[key]).blocks]
 
     def expand_blocks(self, key: int, kept: int) -> None:
         """Write out the items of a history's blocks, except for the first `kept` blocks."""
@@ -118,14 +132,15 @@ class _Snapshot:
             for block in blocks[kept:]
             for item in read_page(self.image.data[block.meta], block.children, self._add_box, self._add_value)
         ]
-        head = 2 + len(node.meta[1])
-        children = [*node.children[: head + kept], *items, *node.children[head + len(blocks) :]]
+        history = HistoryChildren.of(node)
+        children = [*history.head, *history.blocks[:kept], *items, *history.newest_items]
+        box_meta = BoxMeta.of(node)
         if kept:
-            state = HistoryState(*node.meta[3])
+            state = HistoryState.of(node)
             state = state._replace(block_count=kept, sealed_items=state.sealed_items - len(items))
-            self.table[key] = node._replace(meta=(*node.meta[:3], tuple(state)), children=children)
+            self.table[key] = node._replace(meta=(*box_meta, tuple(state)), children=children)
         else:
-            self.table[key] = node._replace(kind="box", meta=node.meta[:3], children=children)
+            self.table[key] = node._replace(kind="box", meta=tuple(box_meta), children=children)
 
     def _add_box(self, form: str | RecordForm, values: list[Any]) -> Any:
         if isinstance(form, RecordForm):
@@ -145,15 +160,19 @@ class _Snapshot:
     def remaining(self, key: int) -> list[Any] | None:
         """Return the items that an iterator over a list or tuple has yet to give, as children of a node."""
         node = self.table[key]
-        if node.name != "iterator" or len(node.children) != _SOURCE + 1:
+        if node.kind != "reduced" or node.name != "iterator":
             return None
-        source, position = node.children[_SOURCE], node.children[_STATE] or 0
+        iterator = ReducedChildren.of(node)
+        if len(iterator.arguments) != 1:  # it calls a function
+            return None
+        source = iterator.iterable
+        position = iterator.state or 0
         if type(source) is list:
             self.expand(source[0])
             held = self.table[source[0]]
-            if held.kind != "box" or held.meta[0] not in ("list", "tuple"):
+            if held.kind != "box" or BoxMeta.of(held).base not in ("list", "tuple"):
                 return None
-            source = tuple(held.children[2 + len(held.meta[1]) :])
+            source = tuple(BoxChildren.of(held).items)
         return list(source[position:]) if type(source) is tuple and type(position) is int else None
 
     def restart(self, key: int, items: list[Any]) -> None:
@@ -162,22 +181,26 @@ class _Snapshot:
         self.table[-key] = node._replace(
             kind="box", name="builtins.list", meta=("list", (), None), children=[None, None, *items]
         )
-        self.table[key] = node._replace(children=[None, *node.children[1:_SOURCE], [-key]])
+        iterator = ReducedChildren.of(node)._replace(state=None, arguments=[[-key]])
+        self.table[key] = node._replace(children=iterator.stored())
 
     def normalize_exception(self, key: int) -> None:
         """A generator that handles no exception has an empty field, or None once any callee has handled one."""
         node = self.table[key]
-        code, exception, *slots = node.children
-        if type(exception) is list and self.table[exception[0]].kind == "marker":
-            self.table[key] = node._replace(children=[code, None, *slots])
+        generator = GeneratorChildren.of(node)
+        if type(generator.exception) is list and self.table[generator.exception[0]].kind == "marker":
+            self.table[key] = node._replace(children=generator._replace(exception=None).stored())
 
     def wrap_around(self, key: int) -> None:
         """Move an `itertools.cycle` from the end of a lap to the start of the next."""
-        state, source = self.table[key].children[_STATE], self.table[key].children[-1]
-        # The last item of its state says whether it has saved a whole lap.
-        if type(state) is list and self.table[state[0]].children[-1] and self.remaining(source[0]) == []:
-            iterator = self.table[source[0]]
-            self.table[source[0]] = iterator._replace(children=[None, *iterator.children[1:]])
+        cycle = ReducedChildren.of(self.table[key])
+        if type(cycle.state) is not list:
+            return
+        *_, has_saved_whole_lap = BoxChildren.of(self.table[cycle.state[0]]).items
+        if has_saved_whole_lap and self.remaining(source_key := cycle.iterable[0]) == []:
+            source = self.table[source_key]
+            at_start = ReducedChildren.of(source)._replace(state=None)
+            self.table[source_key] = source._replace(children=at_start.stored())
 
 
 def observable_differences(
@@ -234,7 +257,7 @@ def _normalize(a: _Snapshot, b: _Snapshot, pair: Pair, *, with_storages: bool) -
     elif (
         ours.kind == "reduced"
         and ours.name == "iterator"
-        and ours.children[_STATE] != theirs.children[_STATE]
+        and ReducedChildren.of(ours).state != ReducedChildren.of(theirs).state
     ):
         left, right = a.remaining(pair.left), b.remaining(pair.right)
         if left is not None and right is not None:
@@ -242,10 +265,14 @@ def _normalize(a: _Snapshot, b: _Snapshot, pair: Pair, *, with_storages: bool) -
             b.restart(pair.right, right)
     for side, key in sides:
         node = side.table[key]
-        if node.kind == "storage" and node.meta and (not with_storages or node.meta[0] in _OWN_BYTES):
+        if (
+            node.kind == "storage"
+            and node.meta
+            and (not with_storages or StorageMeta(node.meta).form in _OWN_BYTES)
+        ):
             side.table[key] = node._replace(meta=None)
-        elif node.kind == "array" and node.meta[0] == "stored":
-            side.table[key] = node._replace(meta=node.meta[:4])
+        elif node.kind == "array" and (meta := ArrayMeta.of(node)).form == "stored":
+            side.table[key] = node._replace(meta=meta.with_storage(None))
         elif node.kind == "generator" and node.children:
             side.normalize_exception(key)
 
@@ -253,7 +280,8 @@ def _normalize(a: _Snapshot, b: _Snapshot, pair: Pair, *, with_storages: bool) -
 def _pooled_form(side: _Snapshot, node: HeapNode) -> object:
     if node.kind != "large":
         return None
-    return node.meta[3], [side.table[key].meta[0] for (key,) in node.children[2 + len(node.meta[1]) :]]
+    digests = [PoolMeta.of(side.table[key]).digest for (key,) in BoxChildren.of(node).items]
+    return column_orders(node), digests
 
 
 def _same_values(a: _Snapshot, b: _Snapshot, pair: Pair) -> bool:
@@ -261,29 +289,35 @@ def _same_values(a: _Snapshot, b: _Snapshot, pair: Pair) -> bool:
     if pair.left not in a.original or pair.right not in b.original:
         return True
     ours, theirs = a.original[pair.left], b.original[pair.right]
-    view = None
-    if ours.kind == "tensor" and ours.meta[0][0] == "dense" and ours.meta[0] == theirs.meta[0]:
-        dtype, offset, shape, strides = ours.meta[0][1][0]
-        view, left, right = (
-            _View.of_tensor(dtype, shape, strides, offset),
-            a.storage_of(ours),
-            b.storage_of(theirs),
-        )
-    elif ours.kind == "array" and ours.meta[0] == "tensor" and ours.meta == theirs.meta:
-        _, shape, strides, _, offset = ours.meta
-        item_bytes = loads(a.original[ours.children[1][0]].meta).itemsize
-        view, left, right = (
-            _View((*shape, item_bytes), (*strides, 1), offset),
-            a.storage_of(ours),
-            b.storage_of(theirs),
-        )
-    elif ours.kind == "array" and ours.meta[0] == theirs.meta[0] == "stored":
-        left, right = ours.meta[4], theirs.meta[4]
-    elif ours.kind == "storage" and pair.parent and a.table[pair.parent.left].kind not in ("tensor", "array"):
-        left, right = ours.meta, theirs.meta
-    else:
-        return True
-    return _same_bytes(a.row(left), b.row(right), view)
+    if ours.kind == "tensor":
+        return _same_tensor_values(a, ours, b, theirs)
+    if ours.kind == "array":
+        return _same_array_values(a, ours, b, theirs)
+    if ours.kind == "storage" and pair.parent and a.table[pair.parent.left].kind not in ("tensor", "array"):
+        return _same_bytes(a.row(ours.meta), b.row(theirs.meta), None)
+    return True
+
+
+def _same_tensor_values(a: _Snapshot, ours: HeapNode, b: _Snapshot, theirs: HeapNode) -> bool:
+    meta = TensorMeta.of(ours)
+    if meta.form != "dense" or meta.without_graph != TensorMeta.of(theirs).without_graph:
+        return True  # `compare` reports other metadata, and the parts of other forms are pairs of their own
+    geometry = meta.geometry
+    view = _View.of_tensor(geometry.dtype, geometry.shape, geometry.strides, geometry.offset)
+    return _same_bytes(a.row(a.storage_of(ours)), b.row(b.storage_of(theirs)), view)
+
+
+def _same_array_values(a: _Snapshot, ours: HeapNode, b: _Snapshot, theirs: HeapNode) -> bool:
+    meta = ArrayMeta.of(ours)
+    other = ArrayMeta.of(theirs)
+    if meta.form == "tensor" and meta == other:
+        [dtype_key] = ArrayChildren.of(ours).dtype
+        item_bytes = loads(a.original[dtype_key].meta).itemsize
+        view = _View((*meta.shape, item_bytes), (*meta.strides, 1), meta.offset_bytes)
+        return _same_bytes(a.row(a.storage_of(ours)), b.row(b.storage_of(theirs)), view)
+    if meta.form == other.form == "stored":
+        return _same_bytes(a.row(meta.storage), b.row(other.storage), None)
+    return True
 
 
 def _same_bytes(left: pages.StorageRow | None, right: pages.StorageRow | None, view: _View | None) -> bool:

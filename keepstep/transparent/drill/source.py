@@ -24,6 +24,7 @@ from keepstep.transparent.drill.segment_timer import SegmentTimer
 from keepstep.transparent.drill.stall import StallClock, StallLimitError
 from keepstep.transparent.process.collector import collect_before_comparison
 from keepstep.transparent.records import CommitRecord, RecordCodec, WarmupRoute
+from keepstep.transparent.snapshot.images.fields import variables_of
 from keepstep.transparent.snapshot.images.nodes import SCOPES
 from keepstep.transparent.tensors.restoring.rebuild import exceeds_replica, is_mirrored, left_to_peers
 from keepstep.wire.chunks import Chunk
@@ -56,10 +57,9 @@ def traits_of(rank: int, script: ScriptState) -> tuple[str, ...]:
     for node in image.table.values():
         built.add(node.name)
         if node.kind in SCOPES:  # which variables are set
-            variables = zip(node.meta, node.children, strict=True)
             built.update(
                 f"{node.name}/{name}"
-                for name, child in variables
+                for name, child in variables_of(node).items()
                 if child is not None and not (type(child) is list and image.table[child[0]].kind == "marker")
             )
     parameters = {} if layout is None else layout.parameters

@@ -13,9 +13,9 @@ from typing import Any
 
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.snapshot.images.comparison import paths
+from keepstep.transparent.snapshot.images.fields import ArrayMeta, is_writeable_storage_view
 from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.images.nodes import HeapNode, links
-from keepstep.transparent.snapshot.kinds.arrays import is_writeable_storage_view
 from keepstep.transparent.snapshot.walker import HeapWalker
 
 _MAX_SEPARATE_TENSORS = 8
@@ -77,10 +77,10 @@ def assumptions_of(image: Image, is_assumed: Callable[[Any], bool], compiler_rea
 def _views_assumed_memory(
     array: HeapNode, node_at: Callable[[int], HeapNode], is_assumed: Callable[[Any], bool]
 ) -> bool:
-    form, _, _, _, details = array.meta
-    if form == "tensor":
+    meta = ArrayMeta.of(array)
+    if meta.form == "tensor":
         return any(part.kind == "storage" and is_assumed(part.meta) for part in map(node_at, links(array)))
-    return form == "stored" and is_assumed(details)
+    return meta.form == "stored" and is_assumed(meta.storage)
 
 
 class UncheckedData:

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from keepstep.transparent.problems import Problem, library_fix
 from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.images.comparison import format_path, routes
+from keepstep.transparent.snapshot.images.fields import ProblemMeta
 from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.kinds.base import Scope
 from keepstep.transparent.snapshot.modules import (
@@ -53,16 +54,16 @@ class WalkAttribution:
         self._node_at = node_at
         self._frames = frames
 
-    def problems(self, found: Mapping[int, tuple[str, str]], limit: int) -> list[Problem]:
+    def problems(self, found: Mapping[int, ProblemMeta], limit: int) -> list[Problem]:
         """Return up to `limit` problems, given the reason and the fix for each object's address."""
         problems = []
         for key, route in islice(routes(self._root, self._node_at, found).items(), limit):
-            reason, fix = found[key]
+            fix = found[key].fix
             author = self._author(key, route)
             if author and (library := library_of(author.namespace)):
                 if_passed = f" If it comes from the script: {fix}" if author.is_argument else ""
                 fix = library_fix(library, author.name) + if_passed
-            problems.append(Problem(self._path(route), reason, fix))
+            problems.append(Problem(self._path(route), found[key].reason, fix))
         return problems
 
     def omissions(self, found: Mapping[int, str]) -> list[str]:

@@ -16,6 +16,7 @@ from typing import Any
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.images.comparison import ADOPTED, Pair, alike, pairs, paths, routes
+from keepstep.transparent.snapshot.images.fields import PoolMeta, TensorMeta, variable_names
 from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.images.nodes import BOXES, HeapNode, has_address, is_address, links
 from keepstep.transparent.snapshot.kinds.base import CaptureContext
@@ -45,8 +46,12 @@ class Matching:
         self._in_place: set[int] = set()  # the ids of nodes that are restored in place however young they are
         # Library singletons and the parts of reused pools have identities that no path overrides.
         self._taken = {key for key, node in own.table.items() if node.owning_global is not None}
-        digests = {node.meta[0] for node in image.table.values() if node.kind == "pool"}
-        reused = {key for key, node in own.table.items() if node.kind == "pool" and node.meta[0] in digests}
+        digests = {PoolMeta.of(node).digest for node in image.table.values() if node.kind == "pool"}
+        reused = {
+            key
+            for key, node in own.table.items()
+            if node.kind == "pool" and PoolMeta.of(node).digest in digests
+        }
         self._taken.update(key for key, pool, _ in own.header.aliases if pool in reused)
         computed, own_computed = _computed(image), _computed(own)
         by_origin = {origin: key for key, origin in own.origins.items()}
@@ -69,7 +74,7 @@ class Matching:
         if pair is None:
             return False
         ours, theirs = self.image.table[pair.left], self.own.table[pair.right]
-        return ours.kind == "tensor" and ours.meta[1] is not None and ours.meta == theirs.meta
+        return _is_computed(ours) and ours.meta == theirs.meta
 
     def _match(self, key: int, own_key: int, *, in_place: bool) -> None:
         node, own = self.image.table[key], self.own.table[own_key]
@@ -78,7 +83,7 @@ class Matching:
         if own_key in self._taken and node.kind not in _SHARED:
             return
         if node.kind == "pool":
-            if node.meta[0] != own.meta[0]:
+            if PoolMeta.of(node).digest != PoolMeta.of(own).digest:
                 return
         elif in_place:
             self._in_place.add(id(node))
@@ -91,7 +96,7 @@ class Matching:
         """Match pools by their digests, and process-local objects of which each process has only one."""
 
         def identity(node: HeapNode) -> object:
-            return node.meta[0] if node.kind == "pool" else node.name
+            return PoolMeta.of(node).digest if node.kind == "pool" else node.name
 
         def candidates(image: Image) -> dict[int, object]:
             return {
@@ -151,9 +156,14 @@ class Matching:
         }
 
 
+def _is_computed(node: HeapNode) -> bool:
+    """Return whether a node is a tensor that has a pending graph."""
+    return node.kind == "tensor" and TensorMeta.of(node).graph is not None
+
+
 def _computed(image: Image) -> set[int]:
     """Return the tensors that have a pending graph, and the storages that these hold."""
-    tensors = [key for key, node in image.table.items() if node.kind == "tensor" and node.meta[1] is not None]
+    tensors = [key for key, node in image.table.items() if _is_computed(node)]
     return {*tensors, *(link for key in tensors for link in links(image.table[key]))}
 
 
@@ -321,7 +331,7 @@ def _has_finalizer(cls: type) -> bool:
 
 def adoptions(image: Image) -> list[tuple[str, str]]:
     """Return the library globals that are roots of `image`, as (module, name)."""
-    labels = [label for label in image.table[image.header.root].meta if label.startswith(ADOPTED)]
+    labels = [label for label in variable_names(image.table[image.header.root]) if label.startswith(ADOPTED)]
     return [
         (module, name) for module, _, name in (label.removeprefix(ADOPTED).partition(":") for label in labels)
     ]

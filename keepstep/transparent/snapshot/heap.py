@@ -21,6 +21,7 @@ from keepstep.transparent.snapshot.assumptions import Assumptions, UncheckedData
 from keepstep.transparent.snapshot.attribution import WalkAttribution
 from keepstep.transparent.snapshot.builder import Builder, Matching, adoptions
 from keepstep.transparent.snapshot.images.comparison import ADOPTED, compare, paths, routes
+from keepstep.transparent.snapshot.images.fields import variable_names
 from keepstep.transparent.snapshot.images.image import (
     VERSION,
     Image,
@@ -350,7 +351,8 @@ class Heap:
             elif (label := route[0][1]).startswith(ADOPTED):
                 module, _, name = label.removeprefix(ADOPTED).partition(":")
                 self.adopted.discard((module, name))
-                self.abandoned[module, name], changed = walker.problems[key][0], True
+                self.abandoned[module, name] = walker.problems[key].reason
+                changed = True
             elif unread := self._stack.unread.intersection(holders) - self._stack.disposable:
                 self._stack.disposable |= unread
                 changed = True
@@ -361,10 +363,8 @@ class Heap:
                 changed = True
             elif held := _held_steps(route, walker):
                 holder, name = held[-1]
-                walker.uncopyable_held[walker.node(holder).name, name], changed = (
-                    walker.problems[key][0],
-                    True,
-                )
+                walker.uncopyable_held[walker.node(holder).name, name] = walker.problems[key].reason
+                changed = True
                 walker.invalidate({holder})
         return changed
 
@@ -399,7 +399,7 @@ class Heap:
         with collector_paused():
             trial.walk(root)
         where = paths(id(root), trial.node, trial.problems)
-        return next((f"{path}: {trial.problems[key][0]}" for key, path in where.items()), None)
+        return next((f"{path}: {trial.problems[key].reason}" for key, path in where.items()), None)
 
     def addresses(self) -> Set[int]:
         """Return the addresses of the objects that have nodes in the last capture."""
@@ -431,7 +431,10 @@ class Heap:
             RestoreError: If it is impossible. The process is then unusable.
         """
         try:
-            with collector_paused(), self._threads.held(image.table[image.header.root].meta, self._walker):
+            with (
+                collector_paused(),
+                self._threads.held(variable_names(image.table[image.header.root]), self._walker),
+            ):
                 clocks.continue_from(reading)
                 return self._restore(image, self._stack.script_frames(stack))
         except RestoreError:

@@ -10,8 +10,9 @@ from array import array
 from dataclasses import replace
 
 from keepstep.transparent.process import cpython
+from keepstep.transparent.snapshot.images.fields import PoolMeta, only_child
 from keepstep.transparent.snapshot.images.image import VERSION, Image
-from keepstep.transparent.snapshot.images.nodes import HeapNode, links
+from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.large_data.pools import Content, ItemPool
 
 
@@ -20,7 +21,7 @@ def pools_of_objects_with_rules(own: Image, image: Image) -> list[ItemPool]:
     if image.header.version == VERSION:
         return []
     singles = [node for node in image.table.values() if node.kind == "single"]
-    unstored = {node.name for node in singles if not _page_digests(image.table[links(node)[0]])}
+    unstored = {node.name for node in singles if not _pool_of(node, image).page_digests}
     keys = [
         key
         for key, node in own.table.items()
@@ -31,12 +32,13 @@ def pools_of_objects_with_rules(own: Image, image: Image) -> list[ItemPool]:
 
 def with_pools(own: Image, pools: list[ItemPool]) -> Image:
     """Return `own` with a node for each pool. The pools must stay alive for as long as the result is used."""
-    nodes = {
-        id(pool): HeapNode("pool", "data", (pool.digest, pool.content.value, pool.step, ()), [], 0, None)
-        for pool in pools
-    }
+    nodes = {}
+    for pool in pools:
+        meta = PoolMeta(pool.digest, pool.content.value, pool.step, page_digests=(), detached=[])
+        nodes[id(pool)] = HeapNode("pool", "data", meta.stored(), [], 0, None)
     return replace(own, table=own.table | nodes) if pools else own
 
 
-def _page_digests(pool: HeapNode) -> tuple[bytes, ...]:
-    return pool.meta[3]
+def _pool_of(single: HeapNode, image: Image) -> PoolMeta:
+    [key] = only_child(single)
+    return PoolMeta.of(image.table[key])

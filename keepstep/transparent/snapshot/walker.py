@@ -20,9 +20,9 @@ from itertools import chain, compress, repeat
 from typing import Any
 
 from keepstep.transparent.process import cpython
+from keepstep.transparent.snapshot.images.fields import ProblemMeta, is_writeable_storage_view
 from keepstep.transparent.snapshot.images.nodes import DETACHED, HeapNode, split_children
 from keepstep.transparent.snapshot.images.pages import NodePages, pack, pack_all, unpack
-from keepstep.transparent.snapshot.kinds.arrays import is_writeable_storage_view
 from keepstep.transparent.snapshot.kinds.base import (
     UNREAD,
     CaptureContext,
@@ -135,7 +135,7 @@ class HeapWalker:
         )
         self.nodes = NodePages()
         self.number = 0
-        self.problems: dict[int, tuple[str, str]] = {}
+        self.problems: dict[int, ProblemMeta] = {}
         self.omissions: dict[int, str] = {}
         self.uncopyable_held: dict[tuple[str, str], str] = {}
         self.native: dict[int, str] = {}
@@ -375,7 +375,7 @@ class HeapWalker:
 
     def _note(self, key: int, description: Description) -> None:
         if description.kind == "problem":
-            self.problems[key] = description.meta
+            self.problems[key] = ProblemMeta.of(description)
         elif self.problems:
             self.problems.pop(key, None)
         if description.omission:

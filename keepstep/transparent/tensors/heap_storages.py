@@ -9,6 +9,7 @@ from typing import Any
 
 from torch import Tensor, UntypedStorage
 
+from keepstep.transparent.snapshot.images.fields import StorageMeta
 from keepstep.transparent.snapshot.storages import NO_OPTIMIZERS, OptimizerIds
 from keepstep.transparent.tensors.capture import Capturer
 from keepstep.transparent.tensors.optim import scratch_buffers
@@ -158,7 +159,8 @@ class HeapStorages:
     def is_assumed_constant(self, description: Any) -> bool:
         """During a restore: return whether the lost rank might have overlooked a write to the storage."""
         assert self._restore.current is not None
-        row = self._restore.current.record.rows.get(description[1]) if description[0] == "slot" else None
+        slot = StorageMeta(description).slot
+        row = None if slot is None else self._restore.current.record.rows.get(slot)
         return row is not None and bool(row.flags & StorageFlag.ASSUMED)
 
     def materialize(self, description: Any, existing: UntypedStorage | None) -> UntypedStorage:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from keepstep.transparent.snapshot.images.fields import ArrayMeta, BoxMeta, PoolMeta, TensorMeta
 from keepstep.transparent.snapshot.images.image import ONCE_LOCAL, Image
 from keepstep.transparent.snapshot.images.nodes import (
     BOXES,
@@ -239,30 +240,37 @@ def _is_opaque(node: HeapNode) -> bool:
     if node.kind == "reduced":
         return not node.name.startswith(("iterator", "builtins.", "itertools.", "numpy.random."))
     if node.kind == "tensor":
-        return node.meta[1] is not None  # its graph may have been replaced by one that raises
+        return TensorMeta.of(node).graph is not None  # its graph may have been replaced by one that raises
     if node.kind == "stored":
         return node.name == DETACHED
-    return node.kind in ("rule", "single", "storage") or (node.kind == "array" and node.meta[0] == "stored")
+    if node.kind == "array":
+        return ArrayMeta.of(node).form == "stored"
+    return node.kind in ("rule", "single", "storage")
 
 
 def essence_of(node: HeapNode) -> object:
     """Return the part of `meta` that is equal for equal objects."""
     if node.kind in SCOPES or node.kind in ("code", "single") or node.meta == ONCE_LOCAL:
         return None
-    if node.kind in BOXES and node.meta[0] in ("set", "frozenset"):
-        return node.meta[:2]  # the hashes of objects differ between processes
-    if node.kind == "history":
-        return node.meta[:3]
-    if node.kind == "array" and node.meta[2] is not None:
+    if node.kind in BOXES:
+        box = BoxMeta.of(node)
+        if box.is_set:
+            return box.base, box.slot_names  # the hashes of objects differ between processes
+        return tuple(box) if node.kind == "history" else node.meta
+    if node.kind == "array" and (array := ArrayMeta.of(node)).strides is not None:
         # NumPy chooses the strides that lead to no second item, and differently for each way to build an array.
-        form, shape, strides, *rest = node.meta
-        used = [stride for stride, length in zip(strides, shape, strict=True) if length > 1 and all(shape)]
-        return form, shape, tuple(used), *rest
-    return node.meta[0] if node.kind in ("pool", "tensor") else node.meta
+        axes = zip(array.strides, array.shape, strict=True)
+        used_strides = tuple(stride for stride, length in axes if length > 1 and all(array.shape))
+        return tuple(array._replace(strides=used_strides))
+    if node.kind == "pool":
+        return PoolMeta.of(node).digest
+    if node.kind == "tensor":
+        return TensorMeta.of(node).without_graph
+    return node.meta
 
 
 def _is_mutable(node: HeapNode) -> bool:
-    return node.kind in BOXES and node.meta[0] in ("object", "list", "dict", "set", "deque")
+    return node.kind in BOXES and BoxMeta.of(node).base in ("object", "list", "dict", "set", "deque")
 
 
 def _different_children(
@@ -271,7 +279,7 @@ def _different_children(
     left, right = edges(ours, a.table), edges(theirs, b.table)
     if (
         ours.kind in BOXES
-        and "dict" in ours.meta[0].lower()
+        and "dict" in BoxMeta.of(ours).base.lower()
         and left.keys() == right.keys()
         and list(left) != list(right)
     ):

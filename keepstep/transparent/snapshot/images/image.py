@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from keepstep.transparent.problems import Problem, RestoreError
+from keepstep.transparent.snapshot.images.fields import ArrayMeta, Child, ImportLocation, variables_of
 from keepstep.transparent.snapshot.images.nodes import HeapNode, Table, links
 from keepstep.transparent.snapshot.images.pages import DATA, HEADER, NODES, ORIGINS, pack, unpack
 from keepstep.transparent.snapshot.stored_names import current_location, current_name
@@ -140,9 +141,7 @@ def without_data(pages: Sequence[bytes]) -> tuple[bytes, ...]:
 def without_roots(image: Image, labels: Collection[str]) -> Image:
     """Return `image` without these roots, and without the nodes that only they lead to."""
     root = image.table[image.header.root]
-    kept = {
-        label: child for label, child in zip(root.meta, root.children, strict=True) if label not in labels
-    }
+    kept = {label: child for label, child in variables_of(root).items() if label not in labels}
     table = {image.header.root: root._replace(meta=tuple(kept), children=list(kept.values()))}
     pending = links(table[image.header.root])
     while pending:
@@ -163,7 +162,7 @@ def in_version_of(own: Image, image: Image) -> Image:
     local = {node.name for node in image.table.values() if node.kind == "local"}
     table = {}
     for key, node in own.table.items():
-        name = f"{node.name} {node.meta[1]}" if node.kind == "array" else node.name
+        name = f"{node.name} {ArrayMeta.of(node).shape}" if node.kind == "array" else node.name
         is_local = name in local and node.kind in ("array", "reduced", "rule")
         table[key] = (
             HeapNode("local", name, None, [], node.born, None) if is_local else node._replace(held=None)
@@ -198,7 +197,10 @@ def _with_current_names(node: HeapNode) -> HeapNode:
     """Follow what has moved within Keepstep since an earlier release wrote the node."""
     if (name := current_name(node.name)) == node.name:
         return node
-    meta = current_location(*node.meta) if node.kind in ("class", "named") else node.meta
+    meta = node.meta
+    if node.kind in ("class", "named"):
+        location = ImportLocation.of(node)
+        meta = current_location(location.module, location.qualname)
     # An owning global is in the module of its class. If the class has moved without it, the object is built anew.
     owner = None
     if node.owning_global is not None and name.startswith(f"{current_name(node.owning_global[0])}."):
@@ -214,13 +216,27 @@ def _reachable(root: int, encoded: dict[int, bytes]) -> Table:
         if key not in table:
             table[key] = node = _with_current_names(HeapNode(*unpack(encoded[key])))
             pending += links(node)
-    # A plain value gets a node if it has taken the address of an object in an otherwise unchanged container.
-    if plain := {key: node.meta for key, node in table.items() if node.kind == "plain"}:
-        table = {key: node for key, node in table.items() if key not in plain}
-        for node in table.values():
-            node.children[:] = [plain.get(c[0], c) if type(c) is list else c for c in node.children]
-            if node.held:
-                node.held.update(
-                    {name: plain.get(c[0], c) for name, c in node.held.items() if type(c) is list}
-                )
-    return table
+    return _without_plain_nodes(table)
+
+
+def _without_plain_nodes(table: Table) -> Table:
+    """Move the value of each plain node into the nodes that refer to it, which are changed in place.
+
+    A plain value gets a node if it has taken the address of an object in an otherwise unchanged container.
+    """
+    plain_values = {key: node.meta for key, node in table.items() if node.kind == "plain"}
+    if not plain_values:
+        return table
+
+    def inline_if_plain(child: Child) -> Child:
+        if type(child) is not list:
+            return child
+        [key] = child
+        return plain_values.get(key, child)
+
+    others = {key: node for key, node in table.items() if key not in plain_values}
+    for node in others.values():
+        node.children[:] = [inline_if_plain(child) for child in node.children]
+        if node.held:
+            node.held.update({name: inline_if_plain(child) for name, child in node.held.items()})
+    return others

@@ -5,6 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple
 
+from keepstep.transparent.snapshot.images.fields import (
+    BoxChildren,
+    BoxMeta,
+    HistoryChildren,
+    HistoryState,
+    variables_of,
+)
 from keepstep.worker.process import native
 
 _SCALARS = frozenset({type(None), bool, int, float, complex, type(...)})
@@ -28,7 +35,7 @@ class HeapNode(NamedTuple):
     Attributes:
         kind: How the object is captured and restored. See `kinds`.
         name: What the object is, usually its type. Objects with different names never stand for each other.
-        meta: Plain values, whose meaning depends on the kind.
+        meta: Plain values, whose meaning depends on the kind. Read them, and `children`, through `fields`.
         children: What the object refers to: plain values, and `[key]` for other nodes.
         born: The number of the first capture that held the object.
         owning_global: The library global that holds the object, as (module, name), if one is known.
@@ -127,16 +134,18 @@ def with_edges(node: HeapNode, labelled: dict[Any, Any], held_names: Collection[
     own = {label: child for label, child in labelled.items() if label not in held}
     children = list(own.values())
     if node.kind == "box":
-        base, head = node.meta[0], 2 + len(node.meta[1])
-        if base in ("set", "frozenset"):
-            children[head:] = node.children[head:]
-        elif base in MAPPINGS:
-            del children[head:]
-            for (tag, key), child in list(own.items())[head:]:
+        box_meta = BoxMeta.of(node)
+        box = BoxChildren.of(node)
+        head_length = len(box.head)
+        if box_meta.is_set:
+            children[head_length:] = box.items
+        elif box_meta.base in MAPPINGS:
+            del children[head_length:]
+            for (tag, key), child in list(own.items())[head_length:]:
                 if tag == "key":
                     children += key, child
                 elif tag == "nth value":
-                    children += own.get(("nth key", key), node.children[head + 2 * key]), child
+                    children += own.get(("nth key", key), box.items[2 * key]), child
     identities = node.identities and {
         index: identity
         for index, identity in node.identities.items()
@@ -148,30 +157,34 @@ def with_edges(node: HeapNode, labelled: dict[Any, Any], held_names: Collection[
 
 def _labelled_children(node: HeapNode, table: Table) -> dict[Any, Any]:
     if node.kind in SCOPES:
-        return dict(zip(node.meta, node.children, strict=True))
+        return variables_of(node)
     if node.kind not in BOXES:
         return {("part", i): child for i, child in enumerate(node.children)}
-    base, slots = node.meta[:2]
-    labelled = dict(zip((("class",), ("attributes",), *slots), node.children, strict=False))
-    items = node.children[2 + len(slots) :]
-    sealed_items = 0
+    meta = BoxMeta.of(node)
+    labelled: dict[Any, Any] = dict(
+        zip((("class",), ("attributes",), *meta.slot_names), node.children, strict=False)
+    )
     if node.kind == "history":
-        block_count, sealed_items = node.meta[3][:2]
-        labelled.update((("part", i), block) for i, block in enumerate(items[:block_count]))
-        items = items[block_count:]
+        history = HistoryChildren.of(node)
+        labelled.update((("part", i), block) for i, block in enumerate(history.blocks))
+        items = history.newest_items
+        sealed_items = HistoryState.of(node).sealed_items
+    else:
+        items = BoxChildren.of(node).items
+        sealed_items = 0
     if node.kind == "large":
         labelled.update((("part", i), pool) for i, pool in enumerate(items))
-    elif base in ("set", "frozenset"):
+    elif meta.is_set:
         objects = [item for item in items if type(item) is list or _may_hold_address(item)]
         labelled.update((("member", i), item) for i, item in enumerate(objects))
         labelled.update(
             (("key", item), True) for item in items if type(item) is not list and not _may_hold_address(item)
         )
-    elif base in MAPPINGS:
+    elif meta.base in MAPPINGS:
         for i, (key, value) in enumerate(zip(items[::2], items[1::2], strict=True)):
             if type(key) is list or _may_hold_address(key) or key != key:
                 labelled["nth key", i], labelled["nth value", i] = key, value
-            elif base == "OrderedDict" and type(key) is int and _is_hook(value, table):
+            elif meta.base == "OrderedDict" and type(key) is int and _is_hook(value, table):
                 labelled["nth value", i] = value
             else:
                 labelled["key", key] = value

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from keepstep.transparent.process.script_environment import ScriptEnvironment
+from keepstep.transparent.snapshot.images.fields import only_child
 from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.images.nodes import edges
 from keepstep.transparent.snapshot.interpreter import library_values
@@ -105,7 +106,10 @@ class ProcessState:
         roots = edges(image.table[image.header.root], image.table)
 
         def stored(label: str) -> str | None:
-            return build(image.table[roots[label][0]].children[0]) if label in roots else None
+            if label not in roots:
+                return None
+            [key] = roots[label]
+            return build(only_child(image.table[key]))
 
         self._environment.restore(stored(SETUP_ENVIRONMENT), stored(_TRAINING_ENVIRONMENT))
         # A library's variable that has changed since is adopted, and its restore comes later.

@@ -7,6 +7,7 @@ import weakref
 from collections.abc import Sequence
 from typing import Any
 
+from keepstep.transparent.snapshot.images.fields import AccumulatorChildren
 from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.kinds.base import (
     CaptureContext,
@@ -40,7 +41,7 @@ def _no_hook(*gradients: object) -> None:
 
 
 class Accumulators(ObjectKind):
-    """An `AccumulateGrad` node. Its children are its tensor and its two dicts of hooks.
+    """An `AccumulateGrad` node, with its tensor and its two dicts of hooks.
 
     Any other node is part of a graph, which a replacement has built for itself.
     """
@@ -62,10 +63,10 @@ class Accumulators(ObjectKind):
         return Description("accumulator", type_name(type(obj)), None, [obj.variable, *_hook_dicts(obj)])
 
     def needs(self, node: HeapNode) -> Sequence[Any]:
-        return node.children[:1]
+        return [AccumulatorChildren.of(node).tensor]
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
-        tensor = restore.value(node.children[0])
+        tensor = restore.value(AccumulatorChildren.of(node).tensor)
         if existing is not None and existing.variable is tensor:
             return existing
         required = tensor.requires_grad
@@ -75,7 +76,7 @@ class Accumulators(ObjectKind):
         return accumulator
 
     def finish(self, obj: Any, node: HeapNode, restore: RestoreContext) -> None:
-        for child, own in zip(node.children[1:], _hook_dicts(obj), strict=True):
+        for child, own in zip(AccumulatorChildren.of(node).hook_dicts, _hook_dicts(obj), strict=True):
             if (hooks := restore.value(child)) is own:
                 continue
             # A node cannot be given another dict, so its own takes the place of the one that was built.

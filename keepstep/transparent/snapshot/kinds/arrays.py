@@ -1,4 +1,7 @@
-"""The kind for NumPy arrays. NumPy is never imported here: the script has done that."""
+"""The kind for NumPy arrays. NumPy is never imported here: the script has done that.
+
+An array's node has a form, which says where its items are. `ArrayMeta` lists the forms.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +10,11 @@ import mmap
 import operator
 import sys
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from keepstep.transparent.process import cpython
 from keepstep.transparent.sandbox.inputs.service import process_inputs
+from keepstep.transparent.snapshot.images.fields import ArrayChildren, ArrayMeta
 from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.kinds.base import (
     CaptureContext,
@@ -30,28 +34,44 @@ from keepstep.transparent.snapshot.views.buffers import window
 
 _MAX_INLINE_BYTES = 4 << 10
 _MAX_COPIED_FOREIGN_BYTES = 16 << 20
-_HEAD = 3  # an array's first children: its class, its dtype and its attributes
+# The types that may stand between an array and the owner of its memory: a helper of `as_strided`, and structured scalars.
+_INTERMEDIATE_BASES = ("DummyArray", "void", "record")
+_COPIED_FORMS = ("objects", "pooled", "bytes")  # `fill` assigns the items of these
+
+
+@functools.cache
+def _numpy() -> Any:
+    return load("numpy")
 
 
 def _address(array: Any) -> int:
     return array.__array_interface__["data"][0]
 
 
+def _in_memory_order(array: Any) -> Any:
+    """Return a view of `array` whose axes are sorted by their strides, the longest first."""
+    return array.transpose(sorted(range(array.ndim), key=lambda axis: -array.strides[axis]))
+
+
 def _is_dense(array: Any) -> bool:
     """Return whether the items fill one block of memory that starts at the first, in any order of the axes."""
-    axes = sorted(range(array.ndim), key=lambda axis: -array.strides[axis])
-    return bool(array.transpose(axes).flags.c_contiguous)
+    return bool(array.flags.c_contiguous or _in_memory_order(array).flags.c_contiguous)
 
 
 def _base(array: Any) -> Any:
-    """Return the object whose memory `array` views. A structured scalar or a helper of `as_strided` may be in between."""
+    """Return the object whose memory `array` views, or None.
+
+    That is its own base, unless a helper or a strided array is in between. Then it is the last array among the bases.
+    """
     ndarray = _numpy().ndarray
-    chain = [ndarray.base.__get__(array)]
-    while type(chain[-1]) is ndarray or type(chain[-1]).__name__ in ("DummyArray", "void", "record"):
-        chain.append(chain[-1].base)
-    arrays = [part for part in chain if issubclass(type(part), ndarray)]
-    is_direct = all(type(part) is ndarray for part in chain[:-1]) and (not arrays or _is_dense(arrays[0]))
-    return chain[0] if is_direct or not arrays else arrays[-1]
+    bases = [ndarray.base.__get__(array)]
+    while type(bases[-1]) is ndarray or type(bases[-1]).__name__ in _INTERMEDIATE_BASES:
+        bases.append(bases[-1].base)
+    arrays = [base for base in bases if issubclass(type(base), ndarray)]
+    if not arrays:
+        return bases[0]
+    is_direct = all(type(base) is ndarray for base in bases[:-1]) and _is_dense(arrays[0])
+    return bases[0] if is_direct else arrays[-1]
 
 
 def _byte_tensor(array: Any, known: dict[int, Any]) -> Any:
@@ -60,7 +80,8 @@ def _byte_tensor(array: Any, known: dict[int, Any]) -> Any:
     if tensor is None or (tensor.data_ptr(), tensor.nbytes) != (_address(array), array.nbytes):
         memory = window(_address(array), array)
         torch = sys.modules["torch"]
-        tensor = known[id(array)] = torch.frombuffer(memory, dtype=torch.uint8, count=array.nbytes)
+        tensor = torch.frombuffer(memory, dtype=torch.uint8, count=array.nbytes)
+        known[id(array)] = tensor
     return tensor
 
 
@@ -72,23 +93,11 @@ def _mapped_owner(base: Any) -> Any:
     return owner if type(owner) is _numpy().memmap and owner.flags.c_contiguous else None
 
 
-@functools.cache
-def _numpy() -> Any:
-    return load("numpy")
-
-
-def is_writeable_storage_view(meta: tuple[Any, ...]) -> bool:
-    """Return whether the array that `meta` describes can write to a storage, which then moves no version counter."""
-    form, _, _, is_writeable, _ = meta
-    return form in ("stored", "tensor") and bool(is_writeable)
-
-
 class Arrays(ObjectKind):
-    """An array. `meta` is (form, shape, strides, whether it is writeable, details of the form).
+    """An array.
 
-    Its form is "view" (of an array), "tensor" or "buffer" (a view of one), "file", "objects", "pooled" (many
-    objects), "bytes" or "stored" (by the `StorageStore`). If one of the last two views another object's memory, the
-    `MemorySurvey` finds that object or reports the array.
+    The forms "bytes" and "stored" copy the items. If such an array views another object's memory, the `MemorySurvey`
+    finds that object or reports the array.
     """
 
     def stamps(self, objects: list[Any], capture: CaptureContext) -> list[Any] | None:
@@ -105,143 +114,72 @@ class Arrays(ObjectKind):
         return stamps
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
-        numpy, cls = _numpy(), type(obj)
-        array, base = numpy.ndarray.view(obj, numpy.ndarray), _base(obj)
-        if (
-            cls is not numpy.ndarray
-            and (owning_global := owning_global_of(obj)) is not None
-            and not array.flags.writeable
-        ):
-            return by_name(*owning_global)  # a constant that is compared by identity, like `numpy.ma.masked`
-        strides, pages = array.strides, ()
-        torch = sys.modules.get("torch")
-        details: Any = None
-        parts: list[Any] = []
-        is_foreign = (
-            base is not None and not array.flags.writeable and array.nbytes > _MAX_COPIED_FOREIGN_BYTES
-        )
-        if issubclass(type(base), numpy.ndarray) and _is_dense(base):
-            form, details, parts = "view", _address(array) - _address(base), [base]
-        elif torch is not None and type(base) is torch.Tensor:
-            storage = base.untyped_storage()
-            capture.add_viewers([storage], [base])
-            offset = _address(array) - storage.data_ptr() if array.size else 0  # NumPy gives any address
-            form, details, parts = "tensor", offset, [storage]
-        elif cls is numpy.memmap and type(base) is mmap.mmap and obj.filename and obj.mode != "c":
-            form, details = "file", (str(obj.filename), "r" if obj.mode == "r" else "r+", obj.offset)
-            process_inputs().reads.note_held(base, str(obj.filename), str(obj.filename))
-        elif array.dtype.hasobject:
-            form, details, parts, pages = self._objects(id(obj), array, capture)
-        elif is_foreign and capture.memory.is_from_setup(obj):
+        numpy = _numpy()
+        cls = type(obj)
+        array = numpy.ndarray.view(obj, numpy.ndarray)  # none of a subclass's methods run on this
+        if cls is not numpy.ndarray:
+            owning_global = owning_global_of(obj)
+            if owning_global is not None and not array.flags.writeable:
+                return by_name(
+                    *owning_global
+                )  # a constant that is compared by identity, like `numpy.ma.masked`
+        contents = _describe_contents(obj, array, capture)
+        if contents is None:
             capture.memory.kept[id(obj)] = obj
-            return process_local(obj, f"{array.shape}")  # usually a file that was mapped by other means
-        elif is_foreign and (owner := _mapped_owner(base)) is not None:
-            form = "buffer" if type(owner) is mmap.mmap else "view"
-            details, parts = _address(array) - cpython.buffer_address(owner), [owner]
-        elif (
-            array.nbytes > _MAX_INLINE_BYTES
-            and torch is not None
-            and _is_dense(array)
-            and not capture.isolated
-        ):
-            tensor = _byte_tensor(obj, capture.array_tensors)
-            form = "stored"
-            if capture.with_storages:
-                details = capture.storages.describe(tensor.untyped_storage(), tensor)
-        else:
-            form, parts = "bytes", [array.tobytes()]
-        if form in ("bytes", "stored", "file") and array.nbytes:
-            (capture.memory.files if form == "file" else capture.memory.arrays).append(obj)
-        if form in ("objects", "pooled", "bytes") and not _is_dense(array):
+            return process_local(obj, f"{array.shape}")
+        form = contents.form
+        if form == "file" and array.nbytes:
+            capture.memory.files.append(obj)
+        elif form in ("bytes", "stored") and array.nbytes:
+            capture.memory.arrays.append(obj)
+        strides = array.strides
+        if form in _COPIED_FORMS and not _is_dense(array):
             strides = numpy.empty(array.shape, array.dtype).strides  # those of its copy
-        attributes = cpython.instance_dict(obj) if cls.__dictoffset__ and cls is not numpy.memmap else None
-        meta = (form, array.shape, strides, bool(array.flags.writeable), details)
-        return Description("array", type_name(cls), meta, [cls, array.dtype, attributes, *parts], pages=pages)
-
-    @staticmethod
-    def _objects(key: int, array: Any, capture: CaptureContext) -> tuple[str, Any, list[Any], Any]:
-        tracked = capture.bulk.tracked.get(key)
-        if array.size >= LARGE and key not in capture.bulk.exact:
-            known = tracked.columns[0].items if tracked is not None else []
-            is_pointers = array.dtype.kind == "O" and array.flags.c_contiguous and len(known) == array.size
-            if not (is_pointers and cpython.holds_items(_address(array), known)):
-                tracked = capture.bulk.track(key, [array.ravel().tolist()], has_grown=False)
-            if tracked is not None:
-                return "pooled", *describe_columns(tracked)
-        return "objects", None, array.ravel().tolist(), ()
+        has_attributes = cls.__dictoffset__ and cls is not numpy.memmap
+        attributes = cpython.instance_dict(obj) if has_attributes else None
+        meta = (form, array.shape, strides, bool(array.flags.writeable), contents.details)
+        children = [cls, array.dtype, attributes, *contents.parts]
+        return Description("array", type_name(cls), meta, children, pages=contents.pages)
 
     def needs(self, node: HeapNode) -> Sequence[Any]:
-        return (
-            node.children[: _HEAD + 1] if node.meta[0] in ("view", "tensor", "buffer") else node.children[:2]
-        )
+        children = ArrayChildren.of(node)
+        if ArrayMeta.of(node).has_owner:
+            return [children.cls, children.dtype, children.attributes, children.owner]
+        return [children.cls, children.dtype]
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
-        numpy = _numpy()
-        form, shape, strides, _, details = node.meta
-        cls, dtype = restore.values(node.children[:2])
-        if form == "file":
-            order = "F" if len(shape) > 1 and strides[0] < strides[-1] else "C"
-            return numpy.memmap(details[0], dtype, details[1], details[2], shape, order)
-        if form == "buffer":
-            return numpy.ndarray.__new__(
-                cls, shape, dtype, restore.value(node.children[_HEAD]), details, strides
-            )
-        same = existing is not None and (type(existing), existing.dtype, existing.shape) == (
-            cls,
-            dtype,
-            shape,
-        )
-        same = same and strides in (None, existing.strides)
-        if form in ("view", "tensor"):
-            base = restore.value(node.children[_HEAD])
-            if (
-                same
-                and _address(existing) == (base.data_ptr() if form == "tensor" else _address(base)) + details
-            ):
-                return existing
-            if form == "tensor":
-                return _tensor_view(base, dtype, shape, strides, details)
-            return _view(cls, base, dtype, shape, strides, details)
-        if same and existing.flags.owndata:
-            return existing
-        array = numpy.ndarray.__new__(cls, shape, dtype)
-        if strides not in (None, array.strides):  # allocates the axes in the same order
-            prototype = numpy.lib.stride_tricks.as_strided(numpy.empty(1, numpy.uint8), shape, strides)
-            array = numpy.empty_like(prototype, dtype)
-            array = array if cls is numpy.ndarray else array.view(cls)
-        return array
+        meta = ArrayMeta.of(node)
+        children = ArrayChildren.of(node)
+        cls = restore.value(children.cls)
+        dtype = restore.value(children.dtype)
+        if meta.form == "file":
+            return _map_file(dtype, meta)
+        if meta.form == "buffer":
+            return _array_over(restore.value(children.owner), cls, dtype, meta)
+        is_reusable = existing is not None and _has_layout(existing, cls, dtype, meta)
+        if meta.form == "tensor":
+            storage = restore.value(children.owner)
+            is_in_place = is_reusable and _address(existing) == storage.data_ptr() + meta.offset_bytes
+            return existing if is_in_place else _view_of_storage(storage, dtype, meta)
+        if meta.form == "view":
+            base = restore.value(children.owner)
+            is_in_place = is_reusable and _address(existing) == _address(base) + meta.offset_bytes
+            return existing if is_in_place else _view_of_array(base, cls, dtype, meta)
+        return existing if is_reusable and existing.flags.owndata else _allocate(cls, dtype, meta)
 
     def fill(self, obj: Any, node: HeapNode, restore: RestoreContext) -> None:
-        numpy = _numpy()
-        form, shape, _, writeable, _ = node.meta
-        if (attributes := restore.value(node.children[2])) is not None:
+        meta = ArrayMeta.of(node)
+        children = ArrayChildren.of(node)
+        if (attributes := restore.value(children.attributes)) is not None:
             cpython.set_instance_dict(obj, attributes)
-        if form in ("objects", "pooled", "bytes"):
-            if not obj.flags.writeable:  # NumPy refuses the assignment for any view of a capsule
-                obj.flags.writeable = True
-            array = numpy.ndarray.view(obj, numpy.ndarray)
-            if form == "bytes":
-                data = restore.value(node.children[_HEAD])
-                array[...] = numpy.ndarray(shape, array.dtype, data)
-            else:
-                items = self._items(id(obj), node, restore)
-                array[...] = numpy.fromiter(items, object, len(items)).reshape(shape)
-        elif form == "stored" and restore.is_first_fill:
+        if meta.form in _COPIED_FORMS:
+            _assign_items(obj, meta, children, restore)
+        elif meta.form == "stored" and restore.is_first_fill:
             storage = _byte_tensor(obj, restore.array_tensors).untyped_storage()
-            if restore.storages.materialize(node.meta[4], storage) is not storage:
+            if restore.storages.materialize(meta.storage, storage) is not storage:
                 raise ValueError("the array's bytes were not restored in place")
-        if not writeable and not restore.is_first_fill:
+        if not meta.is_writeable and not restore.is_first_fill:
             obj.flags.writeable = False
-
-    @staticmethod
-    def _items(key: int, node: HeapNode, restore: RestoreContext) -> list[Any]:
-        restore.bulk.forget({key})
-        if node.meta[0] == "objects":
-            restore.bulk.exact.add(key)
-            return restore.values(node.children[_HEAD:])
-        columns = restore_columns(node.meta[4], node.children[_HEAD:], restore)
-        restore.bulk.tracked[key] = Tracked(columns)
-        return columns[0].items
 
 
 class StructuredScalars(ObjectKind):
@@ -254,16 +192,141 @@ class StructuredScalars(ObjectKind):
         return reduced(name, operator.getitem, _numpy().asarray(obj), ())
 
 
-def _tensor_view(storage: Any, dtype: Any, shape: Any, strides: Any, offset: int) -> Any:
-    """Return a view of a storage as `Tensor.numpy` makes it, with a tensor as its base."""
-    tensor, size = sys.modules["torch"].from_numpy(_numpy().empty(0, dtype)), dtype.itemsize
-    tensor = tensor.new_empty(0).set_(storage, offset // size, shape, [stride // size for stride in strides])
-    return tensor.numpy()
+# ---- capture ------------------------------------------------------------------------------------
 
 
-def _view(cls: Any, base: Any, dtype: Any, shape: Any, strides: Any, offset: int) -> Any:
-    """Return a view of the memory of `base`, as `as_strided` would, but with `base` as its base."""
+class _Contents(NamedTuple):
+    """Where an array's items are: `ArrayMeta.form` and `details`, `ArrayChildren.parts` and `Description.pages`."""
+
+    form: str
+    details: Any = None
+    parts: Sequence[Any] = ()
+    pages: tuple[bytes, ...] = ()
+
+
+def _describe_contents(obj: Any, array: Any, capture: CaptureContext) -> _Contents | None:
+    """Choose the first form that fits. Return None if a replacement keeps its own array.
+
+    Args:
+        array: A view of `obj` whose class is `numpy.ndarray`.
+    """
     numpy = _numpy()
-    axes = sorted(range(base.ndim), key=lambda axis: -base.strides[axis])
-    memory = base if base.flags.c_contiguous else base.transpose(axes)
-    return numpy.ndarray.__new__(cls, shape, dtype, memory, offset, strides)
+    torch = sys.modules.get("torch")
+    base = _base(obj)
+    if issubclass(type(base), numpy.ndarray) and _is_dense(base):
+        return _Contents("view", _address(array) - _address(base), [base])
+    if torch is not None and type(base) is torch.Tensor:
+        storage = base.untyped_storage()
+        capture.add_viewers([storage], [base])
+        # NumPy gives an empty array any address.
+        offset_bytes = _address(array) - storage.data_ptr() if array.size else 0
+        return _Contents("tensor", offset_bytes, [storage])
+    # In the mode "c", the script's writes do not reach the file.
+    if type(obj) is numpy.memmap and type(base) is mmap.mmap and obj.filename and obj.mode != "c":
+        path = str(obj.filename)
+        mode = "r" if obj.mode == "r" else "r+"
+        process_inputs().reads.note_held(base, path, path)
+        return _Contents("file", (path, mode, obj.offset))
+    if array.dtype.hasobject:
+        return _describe_objects(id(obj), array, capture)
+    # A large read-only view is usually of a file that was mapped by other means.
+    if base is not None and not array.flags.writeable and array.nbytes > _MAX_COPIED_FOREIGN_BYTES:
+        if capture.memory.is_from_setup(obj):
+            return None
+        if (owner := _mapped_owner(base)) is not None:
+            form = "buffer" if type(owner) is mmap.mmap else "view"
+            return _Contents(form, _address(array) - cpython.buffer_address(owner), [owner])
+    if array.nbytes > _MAX_INLINE_BYTES and torch is not None and _is_dense(array) and not capture.isolated:
+        tensor = _byte_tensor(obj, capture.array_tensors)
+        if not capture.with_storages:
+            return _Contents("stored")
+        return _Contents("stored", capture.storages.describe(tensor.untyped_storage(), tensor))
+    return _Contents("bytes", None, [array.tobytes()])
+
+
+def _describe_objects(key: int, array: Any, capture: CaptureContext) -> _Contents:
+    """Describe the items of the array of Python objects at the address `key`."""
+    if array.size >= LARGE and key not in capture.bulk.exact:
+        tracked = capture.bulk.tracked.get(key)
+        known = tracked.columns[0].items if tracked is not None else []
+        is_comparable = array.dtype.kind == "O" and array.flags.c_contiguous and len(known) == array.size
+        if not (is_comparable and cpython.holds_items(_address(array), known)):
+            tracked = capture.bulk.track(key, [array.ravel().tolist()], has_grown=False)
+        if tracked is not None:
+            orders, pools, pages = describe_columns(tracked)
+            return _Contents("pooled", orders, pools, pages)
+    return _Contents("objects", None, array.ravel().tolist())
+
+
+# ---- restore ------------------------------------------------------------------------------------
+
+
+def _has_layout(array: Any, cls: Any, dtype: Any, meta: ArrayMeta) -> bool:
+    """Return whether `array` has the class, the dtype, the shape and the strides of the captured one."""
+    is_alike = (type(array), array.dtype, array.shape) == (cls, dtype, meta.shape)
+    return is_alike and meta.strides in (None, array.strides)
+
+
+def _allocate(cls: Any, dtype: Any, meta: ArrayMeta) -> Any:
+    """Return an uninitialized array whose axes are in the same order in memory as those of the captured one."""
+    numpy = _numpy()
+    array = numpy.ndarray.__new__(cls, meta.shape, dtype)
+    if meta.strides in (None, array.strides):
+        return array
+    prototype = numpy.lib.stride_tricks.as_strided(numpy.empty(1, numpy.uint8), meta.shape, meta.strides)
+    array = numpy.empty_like(prototype, dtype)
+    return array if cls is numpy.ndarray else array.view(cls)
+
+
+def _map_file(dtype: Any, meta: ArrayMeta) -> Any:
+    file = meta.file
+    is_column_major = len(meta.shape) > 1 and meta.strides[0] < meta.strides[-1]
+    order = "F" if is_column_major else "C"
+    return _numpy().memmap(file.path, dtype, file.mode, file.offset_bytes, meta.shape, order)
+
+
+def _array_over(buffer: Any, cls: Any, dtype: Any, meta: ArrayMeta) -> Any:
+    """Return a view of a contiguous buffer."""
+    return _numpy().ndarray.__new__(cls, meta.shape, dtype, buffer, meta.offset_bytes, meta.strides)
+
+
+def _view_of_array(base: Any, cls: Any, dtype: Any, meta: ArrayMeta) -> Any:
+    """Return a view of the memory of `base`, as `as_strided` would, but with `base` as its base."""
+    buffer = base if base.flags.c_contiguous else _in_memory_order(base)
+    return _array_over(buffer, cls, dtype, meta)
+
+
+def _view_of_storage(storage: Any, dtype: Any, meta: ArrayMeta) -> Any:
+    """Return a view of a storage as `Tensor.numpy` makes it, with a tensor as its base."""
+    # A tensor counts its offset and its strides in items.
+    offset = meta.offset_bytes // dtype.itemsize
+    strides = [stride // dtype.itemsize for stride in meta.strides]
+    empty = sys.modules["torch"].from_numpy(_numpy().empty(0, dtype)).new_empty(0)
+    return empty.set_(storage, offset, meta.shape, strides).numpy()
+
+
+def _assign_items(obj: Any, meta: ArrayMeta, children: ArrayChildren, restore: RestoreContext) -> None:
+    """Copy the captured items into an array of one of the `_COPIED_FORMS`."""
+    numpy = _numpy()
+    # Set the flag only if needed, because NumPy refuses that for any view of a capsule.
+    if not obj.flags.writeable:
+        obj.flags.writeable = True
+    array = numpy.ndarray.view(obj, numpy.ndarray)
+    if meta.form == "bytes":
+        array[...] = numpy.ndarray(meta.shape, array.dtype, restore.value(children.data))
+    else:
+        items = _restore_objects(id(obj), meta, children, restore)
+        array[...] = numpy.fromiter(items, object, len(items)).reshape(meta.shape)
+
+
+def _restore_objects(
+    key: int, meta: ArrayMeta, children: ArrayChildren, restore: RestoreContext
+) -> list[Any]:
+    """Return the items of the array of Python objects at the address `key`. The next capture gives it the same form."""
+    restore.bulk.forget({key})
+    if meta.form == "objects":
+        restore.bulk.exact.add(key)
+        return restore.values(children.parts)
+    [column] = restore_columns(meta.column_orders, children.parts, restore)
+    restore.bulk.tracked[key] = Tracked([column])
+    return column.items

@@ -65,7 +65,7 @@ def reduced(name: str, function: Callable[..., object], *arguments: object) -> D
 def process_local(obj: object, detail: str = "") -> Description:
     """Describe an object in whose place a replacement keeps its own.
 
-    For a module's native function, `meta` has the module and the name, which lead to it unless they are patched.
+    For a module's native function, `meta` is its `ImportLocation`, which leads to it unless it is patched.
     """
     name = f"{type_name(type(obj))} {detail}".rstrip()
     location = None

@@ -11,6 +11,16 @@ from typing import Any
 
 from keepstep.transparent.process import cpython
 from keepstep.transparent.process.cpython import EMPTY
+from keepstep.transparent.snapshot.images.fields import (
+    BoxChildren,
+    BoxMeta,
+    HistoryChildren,
+    HistoryState,
+    PoolMeta,
+    column_orders,
+    only_child,
+    variable_names,
+)
 from keepstep.transparent.snapshot.images.image import DIGEST_BYTES
 from keepstep.transparent.snapshot.images.nodes import HeapNode, is_inline
 from keepstep.transparent.snapshot.kinds.base import (
@@ -26,7 +36,7 @@ from keepstep.transparent.snapshot.kinds.namespaces import describe_namespace
 from keepstep.transparent.snapshot.kinds.owning_globals import owning_global_of
 from keepstep.transparent.snapshot.large_data.blocks import HistoryBlock, decode_block
 from keepstep.transparent.snapshot.large_data.bulk import FULL_CHECKS, LARGE, Column, Tracked
-from keepstep.transparent.snapshot.large_data.histories import ContainerHistory, HistoryState
+from keepstep.transparent.snapshot.large_data.histories import ContainerHistory
 from keepstep.transparent.snapshot.large_data.pools import Content, ItemPool, PickledChunk, loads, page_data
 from keepstep.transparent.snapshot.layout import BASES, InstanceLayout, layout_of
 
@@ -65,10 +75,9 @@ def restore_columns(
 
 
 class Box(ObjectKind):
-    """An object that has a `InstanceLayout`. `meta` is (base, slot names, `InstanceLayout.shape`).
+    """An object that has an `InstanceLayout`.
 
-    The items of a large one are columns, whose orders follow in `meta`. Those of a history are its blocks and
-    then its newest items, and its `HistoryState` follows in `meta`.
+    The items of a large one are in columns, each with a pool. Those of a history are in blocks, except for the newest.
     """
 
     def watches(self, obj: Any, capture: CaptureContext) -> bool:
@@ -109,35 +118,39 @@ class Box(ObjectKind):
         )
 
     def needs(self, node: HeapNode) -> Sequence[Any]:
-        if node.kind == "large" or _layout(BASES[node.meta[0]]).is_immutable:
-            return [node.children[0], *node.children[2 + len(node.meta[1]) :]]
-        return node.children[:1]
+        children = BoxChildren.of(node)
+        if node.kind == "large" or _layout(BASES[BoxMeta.of(node).base]).is_immutable:
+            return [children.cls, *children.items]
+        return [children.cls]
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
-        layout = _layout(restore.value(node.children[0]) or BASES[node.meta[0]])
-        items = _items(node, restore)[0] if layout.is_immutable else []
+        meta = BoxMeta.of(node)
+        children = BoxChildren.of(node)
+        layout = _layout(restore.value(children.cls) or BASES[meta.base])
+        items = _items(node, children, restore)[0] if layout.is_immutable else []
         reusable = existing is not None and type(existing) is layout.cls
         if reusable and layout.is_immutable:
             reusable = node.owning_global is not None or cpython.same_items(layout.items(existing), items)
         elif reusable and layout.base is deque:
-            reusable = existing.maxlen == node.meta[2]
-        return existing if reusable else layout.create(items, node.meta[2])
+            reusable = existing.maxlen == meta.shape
+        return existing if reusable else layout.create(items, meta.shape)
 
     def fill(self, obj: Any, node: HeapNode, restore: RestoreContext) -> None:
-        items, columns = _items(node, restore)
+        shape = BoxMeta.of(node).shape
+        children = BoxChildren.of(node)
+        items, columns = _items(node, children, restore)
         layout = _layout(type(obj))
-        layout.fill(obj, restore.values(node.children[: 2 + len(node.meta[1])]), items)
-        if layout.is_set and node.meta[2] is not None:
-            cpython.write_set_table(obj, _own_items(obj, layout, items), node.meta[2])
+        layout.fill(obj, restore.values(children.head), items)
+        if layout.is_set and shape is not None:
+            cpython.write_set_table(obj, _own_items(obj, layout, items), shape)
         # The next capture must describe the object in the same way.
         restore.bulk.forget({id(obj)})
         if node.kind == "history":
             if not restore.is_first_fill:
-                state = HistoryState(*node.meta[3])
-                blocks = restore.values(node.children[2 + len(node.meta[1]) :][: state.block_count])
-                restore.bulk.histories.restore(ContainerHistory(obj, layout), state, blocks)
+                blocks = restore.values(HistoryChildren.of(node).blocks)
+                restore.bulk.histories.restore(ContainerHistory(obj, layout), HistoryState.of(node), blocks)
         elif columns:
-            restore.bulk.tracked[id(obj)] = Tracked(columns, shape=node.meta[2])
+            restore.bulk.tracked[id(obj)] = Tracked(columns, shape=shape)
         elif layout.length(obj) >= LARGE:
             restore.bulk.exact.add(id(obj))
 
@@ -172,14 +185,16 @@ def _track(obj: Any, layout: InstanceLayout, capture: CaptureContext) -> Tracked
     return tracked
 
 
-def _items(node: HeapNode, restore: RestoreContext) -> tuple[list[Any], list[Column]]:
-    children = node.children[2 + len(node.meta[1]) :]
+def _items(node: HeapNode, children: BoxChildren, restore: RestoreContext) -> tuple[list[Any], list[Column]]:
+    """Return the items of a container, and its columns if it is large."""
     if node.kind == "box":
-        return restore.values(children), []
+        return restore.values(children.items), []
     if node.kind == "history":
-        values, count = restore.values(children), HistoryState(*node.meta[3]).block_count
-        return [*chain.from_iterable(block.items for block in values[:count]), *values[count:]], []
-    columns = restore_columns(node.meta[3], children, restore)
+        history = HistoryChildren.of(node)
+        blocks = restore.values(history.blocks)
+        newest_items = restore.values(history.newest_items)
+        return [*chain.from_iterable(block.items for block in blocks), *newest_items], []
+    columns = restore_columns(column_orders(node), children.items, restore)
     if len(columns) == 1:
         return columns[0].items, columns
     return list(chain.from_iterable(zip(columns[0].items, columns[1].items, strict=True))), columns
@@ -200,7 +215,7 @@ class Blocks(ObjectKind):
 
 
 class Pooled(ObjectKind):
-    """A `ItemPool`. A replacement uses its own if that has the same digest.
+    """An `ItemPool`. A replacement uses its own if that has the same digest.
 
     Its children are the detached items, which a restore puts back like any other aliases.
     """
@@ -217,12 +232,14 @@ class Pooled(ObjectKind):
         return ()
 
     def why_not_buildable(self, node: HeapNode) -> str | None:
-        if node.meta[3]:
+        if PoolMeta.of(node).page_digests:
             return None
         return "this data is too large for a snapshot, and the script's start-up has not built the same"
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> ItemPool:
-        _, content, step, digests, *detached = node.meta
+        meta = PoolMeta.of(node)
+        digests = meta.page_digests
+        detached = meta.detached
         if existing is not None and set(detached).issuperset(existing.detached):
             # Without a guard, only these checks show that a small pool is cheap enough to check at every step.
             needs_timing = bool(digests) and math.isinf(existing.cost_s)
@@ -233,7 +250,8 @@ class Pooled(ObjectKind):
             raise ValueError(self.why_not_buildable(node))
         pages = [restore.image.data[digest] for digest in digests]
         items = [item for page in pages for item in loads(page_data(page))]
-        pool = ItemPool(Content(content), items, step, restore.bulk.reducer if content == "records" else None)
+        reducer = restore.bulk.reducer if meta.content == "records" else None
+        pool = ItemPool(Content(meta.content), items, meta.step, reducer)
         pool.chunks = [
             PickledChunk(digest, len(page), page) for digest, page in zip(digests, pages, strict=True)
         ]
@@ -251,7 +269,7 @@ class Single(ObjectKind):
         return describe_single(obj, Content.FROZEN, capture)
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
-        pool = restore.value(node.children[0])
+        pool = restore.value(only_child(node))
         restore.bulk.tracked[id(pool.items[0])] = Tracked([Column(pool.items, pool)])
         if node.meta:
             restore.bulk.exact.add(id(pool.items[0]))
@@ -288,4 +306,4 @@ class Scopes(ObjectKind):
         return Scope(node.name, {})
 
     def fill(self, obj: Scope, node: HeapNode, restore: RestoreContext) -> None:
-        obj.values.update(zip(node.meta, restore.values(node.children), strict=True))
+        obj.values.update(zip(variable_names(node), restore.values(node.children), strict=True))

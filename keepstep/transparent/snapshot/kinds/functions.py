@@ -8,6 +8,14 @@ from typing import Any
 
 from keepstep.transparent.process import cpython
 from keepstep.transparent.process.cpython import EMPTY
+from keepstep.transparent.snapshot.images.fields import (
+    FunctionChildren,
+    FunctionMeta,
+    GeneratorChildren,
+    GeneratorMeta,
+    MethodChildren,
+    only_child,
+)
 from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.images.pages import pack_code, unpack
 from keepstep.transparent.snapshot.kinds.base import (
@@ -69,25 +77,33 @@ class Functions(ObjectKind):
         return Description("function", name, meta, parts, Validity.REFERENTS)
 
     def needs(self, node: HeapNode) -> Sequence[Any]:
-        return node.children[:2]
+        children = FunctionChildren.of(node)
+        return [children.code, children.closure]
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> FunctionType:
-        module, name, qualname, declared_module = node.meta
-        code, closure = restore.values(node.children[:2])
+        meta = FunctionMeta.of(node)
+        children = FunctionChildren.of(node)
+        code = restore.value(children.code)
+        closure = restore.value(children.closure)
         if code is None and existing is None:
-            existing = load(declared_module, qualname)
+            existing = load(meta.declared_module, meta.qualname)
         if existing is not None and cpython.same_items(existing.__closure__ or (), list(closure or ())):
-            if name == "<lambda>" and code not in (None, existing.__code__):
+            if meta.name == "<lambda>" and code not in (None, existing.__code__):
                 existing.__code__ = code  # the node's name fits all lambdas on one line
             return existing
-        function = FunctionType(code, restore.globals_of(module), name, closure=closure)
-        function.__qualname__, function.__module__ = qualname, declared_module
+        function = FunctionType(code, restore.globals_of(meta.module), meta.name, closure=closure)
+        function.__qualname__ = meta.qualname
+        function.__module__ = meta.declared_module
         return function
 
     def fill(self, obj: FunctionType, node: HeapNode, restore: RestoreContext) -> None:
-        for name, value in zip(
-            ("__defaults__", "__kwdefaults__", "__dict__"), restore.values(node.children[2:]), strict=True
-        ):
+        children = FunctionChildren.of(node)
+        values = {
+            "__defaults__": restore.value(children.defaults),
+            "__kwdefaults__": restore.value(children.keyword_defaults),
+            "__dict__": restore.value(children.attributes),
+        }
+        for name, value in values.items():
             if getattr(obj, name) is not value:
                 setattr(obj, name, value)
 
@@ -127,7 +143,7 @@ class Cells(ObjectKind):
         return CellType() if existing is None else existing
 
     def fill(self, obj: CellType, node: HeapNode, restore: RestoreContext) -> None:
-        obj.cell_contents = restore.value(node.children[0])
+        obj.cell_contents = restore.value(only_child(node))
         if obj.cell_contents is EMPTY:
             del obj.cell_contents
 
@@ -142,7 +158,8 @@ class Methods(ObjectKind):
         return Description("method", "method", None, [obj.__func__, obj.__self__], Validity.REFERENTS)
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> MethodType:
-        return MethodType(*restore.values(node.children))
+        children = MethodChildren.of(node)
+        return MethodType(restore.value(children.function), restore.value(children.instance))
 
 
 class Generators(ObjectKind):
@@ -161,15 +178,17 @@ class Generators(ObjectKind):
         return Description("generator", code.co_qualname, (module, where), [code, *values])
 
     def needs(self, node: HeapNode) -> Sequence[Any]:
-        return node.children[:1]
+        return [] if node.meta is None else [GeneratorChildren.of(node).code]
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         if node.meta is None:
             finished = (item for item in "")
             finished.close()
             return finished
-        return cpython.blank_generator(restore.value(node.children[0]), restore.globals_of(node.meta[0]))
+        code = restore.value(GeneratorChildren.of(node).code)
+        return cpython.blank_generator(code, restore.globals_of(GeneratorMeta.of(node).module))
 
     def fill(self, obj: Any, node: HeapNode, restore: RestoreContext) -> None:
         if node.meta is not None:
-            cpython.write_generator(obj, node.meta[1], restore.values(node.children[1:]))
+            values = restore.values(GeneratorChildren.of(node).values)
+            cpython.write_generator(obj, GeneratorMeta.of(node).position, values)

@@ -13,6 +13,7 @@ from types import BuiltinFunctionType, ModuleType
 from typing import Any
 
 from keepstep.transparent.process.cpython import EMPTY
+from keepstep.transparent.snapshot.images.fields import ImportLocation, variable_names
 from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.kinds.base import (
     UNREAD,
@@ -108,12 +109,12 @@ class Variables(ObjectKind):
         return {} if node.name.startswith(_CLASS) else restore.globals_of(node.name)
 
     def fill(self, obj: dict[str, Any], node: HeapNode, restore: RestoreContext) -> None:
-        for name in module_variables(obj).keys() - {*node.meta, *(node.held or ())}:
+        for name in module_variables(obj).keys() - {*variable_names(node), *(node.held or ())}:
             del obj[name]
         for name, child in (node.held or {}).items():
             if (value := restore.value(child)) is not UNREAD:
                 obj[sys.intern(name)] = value
-        for name, value in zip(node.meta, restore.values(node.children), strict=True):
+        for name, value in zip(variable_names(node), restore.values(node.children), strict=True):
             if value is UNREAD:
                 obj.setdefault(name, None)  # `del` needs it
             elif obj.get(name, EMPTY) is not value:
@@ -121,7 +122,7 @@ class Variables(ObjectKind):
 
 
 class Named(ObjectKind):
-    """A module, or anything else that can be imported. A qualified name of None means the module's globals."""
+    """A module, its globals, or anything else that can be imported."""
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         name = module_of(namespace_of(obj))
@@ -138,8 +139,10 @@ class Named(ObjectKind):
         return process_local(obj, name)._replace(held={GLOBALS: namespace_of(obj)} if has_state else None)
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
-        module, qualname = node.meta
-        return restore.globals_of(module) if qualname is None else load(module, qualname)
+        location = ImportLocation.of(node)
+        if location.qualname is None:
+            return restore.globals_of(location.module)
+        return load(location.module, location.qualname)
 
 
 class StandIns(ObjectKind):
@@ -196,18 +199,17 @@ class Classes(ObjectKind):
         return ()
 
     def why_not_buildable(self, node: HeapNode) -> str | None:
-        module, qualname = node.meta
-        importable = module not in sys.modules and "<locals>" not in qualname
-        return (
-            None
-            if importable or find_class(module, qualname) is not None
-            else f"class {node.name} is not yet defined"
-        )
+        location = ImportLocation.of(node)
+        is_importable = location.module not in sys.modules and "<locals>" not in location.qualname
+        if is_importable or find_class(location.module, location.qualname) is not None:
+            return None
+        return f"class {node.name} is not yet defined"
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         if existing is not None:
             return existing
-        return find_class(*node.meta) or load(*node.meta)
+        location = ImportLocation.of(node)
+        return find_class(location.module, location.qualname) or load(location.module, location.qualname)
 
     def fill(self, obj: Any, node: HeapNode, restore: RestoreContext) -> None:
         if (child := (node.held or {}).get(_DATA)) is not None:

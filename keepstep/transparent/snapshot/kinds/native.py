@@ -33,6 +33,14 @@ from typing import Any
 
 from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.declared_types import Treatment, treatment_of, why_own_may_differ
+from keepstep.transparent.snapshot.images.fields import (
+    ImportLocation,
+    ProblemMeta,
+    ReducedChildren,
+    RuleChildren,
+    StoredMeta,
+    WeakChildren,
+)
 from keepstep.transparent.snapshot.images.nodes import HeapNode, is_inline
 from keepstep.transparent.snapshot.kinds.base import (
     CaptureContext,
@@ -327,10 +335,13 @@ class Reduced(ObjectKind):
         )
 
     def needs(self, node: HeapNode) -> Sequence[Any]:
-        return node.children[3:]
+        children = ReducedChildren.of(node)
+        return [children.function, *children.arguments]
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
-        function, *arguments = restore.values(node.children[3:])
+        children = ReducedChildren.of(node)
+        function = restore.value(children.function)
+        arguments = restore.values(children.arguments)
         if (
             existing is not None
             and node.name.startswith(_REUSABLE)
@@ -352,7 +363,10 @@ class Reduced(ObjectKind):
 
     @staticmethod
     def _set_state(obj: Any, node: HeapNode, restore: RestoreContext) -> None:
-        state, items, pairs = restore.values(node.children[:3])
+        children = ReducedChildren.of(node)
+        state = restore.value(children.state)
+        items = restore.value(children.items)
+        pairs = restore.value(children.pairs)
         if node.meta == _WITH_SETTER:
             setter, state = state
             setter(obj, state)
@@ -486,13 +500,14 @@ def _unpatched_function(node: HeapNode) -> Any:
     """Return the native function of a local node if its name leads to it in this process, or else None."""
     if type(node.meta) is not tuple:
         return None
-    found = find(*node.meta)
-    is_it = type(found) is BuiltinFunctionType and (found.__module__, found.__name__) == node.meta
+    location = ImportLocation.of(node)
+    found = find(location.module, location.qualname)
+    is_it = type(found) is BuiltinFunctionType and (found.__module__, found.__name__) == location
     return found if is_it else None
 
 
 class Problems(ObjectKind):
-    """An object that cannot be captured. `meta` has the reason and the fix."""
+    """An object that cannot be captured."""
 
     def __init__(self, reason: str = "", fix: str = _UNREADABLE_FIX) -> None:
         self._reason, self._fix = reason, fix
@@ -501,7 +516,7 @@ class Problems(ObjectKind):
         raise UncopyableError(f"this {type_name(type(obj))} {self._reason}", self._fix)
 
     def why_not_buildable(self, node: HeapNode) -> str | None:
-        return node.meta[0]
+        return ProblemMeta.of(node).reason
 
 
 class WeakReferences(ObjectKind):
@@ -526,10 +541,13 @@ class WeakReferences(ObjectKind):
         )
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
-        target, callback, *subclass = restore.values(node.children)
-        build: Any = (
-            functools.partial(weakref.ref.__new__, *subclass) if subclass else getattr(weakref, node.name)
-        )
+        children = WeakChildren.of(node)
+        target = restore.value(children.target)
+        callback = restore.value(children.callback)
+        if children.subclass is None:
+            build = getattr(weakref, node.name)
+        else:
+            build = functools.partial(weakref.ref.__new__, restore.value(children.subclass))
         return build(set(), None) if target is None else build(target, callback)
 
 
@@ -576,11 +594,15 @@ class WithRule(ObjectKind):
         return Locals().why_not_buildable(node) if node.meta else None
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
-        cls, state = restore.values(node.children)
+        children = RuleChildren.of(node)
+        cls = restore.value(children.cls)
+        state = restore.value(children.state)
         return _rule(cls).create(cls, state, existing)
 
     def finish(self, obj: Any, node: HeapNode, restore: RestoreContext) -> Callable[[], None] | None:
-        cls, state = restore.values(node.children)
+        children = RuleChildren.of(node)
+        cls = restore.value(children.cls)
+        state = restore.value(children.state)
         rule = _rule(cls)
         if rule.restores_last:
             return lambda: rule.restore(obj, state)
@@ -596,11 +618,11 @@ def _rule(cls: type) -> SnapshotRule:
 
 
 class Stored(ObjectKind):
-    """An object that the `StorageStore` has named. `meta` also has `requires_grad` if it is a tensor."""
+    """An object that the `StorageStore` has named."""
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
-        name, requires_grad = node.meta
-        obj: Any = restore.storages.resolve(name)
-        if requires_grad is not None and obj.requires_grad != requires_grad:
-            obj.requires_grad_(requires_grad)
+        meta = StoredMeta.of(node)
+        obj: Any = restore.storages.resolve(meta.name)
+        if meta.requires_grad is not None and obj.requires_grad != meta.requires_grad:
+            obj.requires_grad_(meta.requires_grad)
         return obj

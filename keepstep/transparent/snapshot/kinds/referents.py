@@ -31,6 +31,7 @@ from typing import Any
 from keepstep.patching.builtin_functions import is_redirected
 from keepstep.transparent.process import cpython
 from keepstep.transparent.process.cpython import EMPTY
+from keepstep.transparent.snapshot.images.fields import ATTRIBUTE_HOLDERS
 from keepstep.transparent.snapshot.images.nodes import is_inline
 from keepstep.transparent.snapshot.kinds.base import Description, HeldField, Validity
 from keepstep.transparent.snapshot.kinds.kept_functions import write_kept
@@ -356,7 +357,7 @@ def _plan_for(obj: object, kind: str) -> _Plan:
 
 def _has_dict(description: Description, attributes: object) -> bool:
     """Return whether the description has the attribute dict itself."""
-    for child in description.children[:3]:
+    for child in description.children[ATTRIBUTE_HOLDERS]:
         if child is attributes or (type(child) is tuple and any(part is attributes for part in child[:4])):
             return True
     return False

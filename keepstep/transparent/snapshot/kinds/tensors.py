@@ -11,6 +11,15 @@ from itertools import chain, filterfalse
 from typing import Any
 
 from keepstep.transparent.process import cpython
+from keepstep.transparent.snapshot.images.fields import (
+    DenseDetails,
+    DenseParts,
+    DistributedParts,
+    TensorChildren,
+    TensorMeta,
+    WrapperDetails,
+    WrapperParts,
+)
 from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.kinds.base import (
     CaptureContext,
@@ -32,7 +41,6 @@ from keepstep.transparent.snapshot.rules import UncopyableError
 from keepstep.transparent.snapshot.storages import OutsideOptimizers, StorageStore
 from keepstep.worker.process.columns import are_present, column, where
 
-_HEAD = 4  # a tensor's first children: its class, its attributes, its gradient and its hooks
 _FORMS_WITH_ATTRIBUTES = ("dense", "meta", "sharded")
 _DTENSOR = "torch.distributed.tensor.DTensor"
 _SHARDED_TENSOR = "torch.distributed._shard.sharded_tensor.api.ShardedTensorBase"
@@ -83,10 +91,11 @@ def _stamped_gradients(tensors: list[Any], storages: StorageStore) -> list[Any] 
     return [_gradient(tensor, storages) if tensor.is_leaf else None for tensor in tensors]
 
 
-def _head(tensor: Any, capture: CaptureContext) -> list[Any]:
+def _head(tensor: Any, capture: CaptureContext, *, with_attributes: bool) -> list[Any]:
+    """Return the children that precede the parts. See `TensorChildren`."""
     gradient = _gradient(tensor, capture.storages) if tensor.is_leaf else None
     attributes = cpython.instance_dict(tensor) or None
-    return [type(tensor), attributes, gradient, tensor._backward_hooks]
+    return [type(tensor), attributes if with_attributes else None, gradient, tensor._backward_hooks]
 
 
 def _storage(tensor: Any, capture: CaptureContext) -> Any:
@@ -104,6 +113,7 @@ def _identities(attributes: dict[str, Any]) -> tuple[Any, ...]:
 
 
 def _geometry(tensor: Any) -> tuple[Any, ...]:
+    """Return the stored form of a `TensorGeometry`."""
     return str(tensor.dtype), tensor.storage_offset(), tuple(tensor.size()), tensor.stride()
 
 
@@ -191,11 +201,7 @@ class _DistributedLeafGuard(_LeafGuard):
 
 
 class Tensors(ObjectKind):
-    """A tensor. `meta` is (what it is, the digest of its pending graph), with its form first in the former.
-
-    Its form is "dense" (a view of a storage), "meta", a sparse layout, "distributed", "wrapper" or "sharded".
-    A `ShardedTensor` has no elements of its own: its attributes hold the local shards.
-    """
+    """A tensor. `TensorMeta` lists its forms."""
 
     always_matched = True
 
@@ -241,15 +247,20 @@ class Tensors(ObjectKind):
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         with _torch()._C.DisableTorchFunction():  # a subclass would see these calls
             form, details, parts = self._parts(obj, capture)
-            graph, head, omission = None, _head(obj, capture), ""
-            if form not in _FORMS_WITH_ATTRIBUTES:
-                head[1] = None  # the parts are among the attributes
-            elif obj.grad_fn is not None and (pending := pending_graph(obj.grad_fn)) is TOO_LARGE:
-                omission = TOO_LARGE_REASON
-            elif obj.grad_fn is not None and pending is not None:
-                graph, parts = pending[0], parts + [_storage(saved, capture) for saved in pending[1]]
-            elif obj.grad_fn is not None:
-                mark_not_pending(obj.grad_fn)
+            # In the other forms, the parts are among the attributes.
+            with_attributes = form in _FORMS_WITH_ATTRIBUTES
+            head = _head(obj, capture, with_attributes=with_attributes)
+            graph = None
+            omission = ""
+            if with_attributes and obj.grad_fn is not None:
+                pending = pending_graph(obj.grad_fn)
+                if pending is TOO_LARGE:
+                    omission = TOO_LARGE_REASON
+                elif pending is not None:
+                    graph, saved_tensors = pending
+                    parts += [_storage(saved, capture) for saved in saved_tensors]
+                else:
+                    mark_not_pending(obj.grad_fn)
             meta = ((form, details, obj.requires_grad, obj.is_leaf), graph)
         return Description("tensor", type_name(type(obj)), meta, head + parts, omission=omission)
 
@@ -286,40 +297,46 @@ class Tensors(ObjectKind):
         )
 
     def needs(self, node: HeapNode) -> Sequence[Any]:
-        return [node.children[0], *node.children[_HEAD:]]
+        children = TensorChildren.of(node)
+        return [children.cls, *children.parts]
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
-        (form, details, requires_grad, is_leaf), graph = node.meta
-        cls, parts = restore.value(node.children[0]), restore.values(node.children[_HEAD:])
+        meta = TensorMeta.of(node)
+        children = TensorChildren.of(node)
+        cls = restore.value(children.cls)
+        parts = restore.values(children.parts)
         torch = _torch()
         with torch._C.DisableTorchFunction():
             if existing is not None and type(existing) is cls:
-                if graph is not None and _has_graph(existing, graph, parts):
+                if meta.graph is not None and _has_graph(existing, meta.graph, parts):
                     return existing
                 if (
-                    is_leaf
+                    meta.is_leaf
                     and existing.is_leaf
                     and restore.is_established(node)
-                    and _adapt(existing, form, details, parts)
+                    and _adapt(existing, meta, parts)
                 ):
                     return existing
         with torch.no_grad():
-            tensor = _build(cls, form, details, parts)
-            if type(tensor) is not cls and form in ("dense", "meta"):
+            tensor = _build(cls, meta, parts)
+            if type(tensor) is not cls and meta.form in ("dense", "meta"):
                 tensor = torch.Tensor._make_subclass(cls, tensor)
-        return tensor if is_leaf or not requires_grad else with_lost_graph(tensor)
+        return tensor if meta.is_leaf or not meta.requires_grad else with_lost_graph(tensor)
 
     def fill(self, obj: Any, node: HeapNode, restore: RestoreContext) -> None:
-        (form, _, requires_grad, is_leaf), _ = node.meta
-        attributes, gradient, hooks = restore.values(node.children[1:_HEAD])
+        meta = TensorMeta.of(node)
+        children = TensorChildren.of(node)
+        attributes = restore.value(children.attributes)
+        gradient = restore.value(children.gradient)
+        hooks = restore.value(children.hooks)
         with _torch()._C.DisableTorchFunction():
             if attributes is not None:
                 cpython.set_instance_dict(obj, attributes)
-            elif form == "dense":
+            elif meta.form == "dense":
                 cpython.instance_dict(obj).clear()
-            if is_leaf and obj.requires_grad != requires_grad:
-                obj.requires_grad_(requires_grad)
-            if is_leaf and _gradient(obj, restore.storages) is not gradient:
+            if meta.is_leaf and obj.requires_grad != meta.requires_grad:
+                obj.requires_grad_(meta.requires_grad)
+            if meta.is_leaf and _gradient(obj, restore.storages) is not gradient:
                 _torch().Tensor.grad.__set__(obj, gradient)
             if obj._backward_hooks is not hooks:
                 obj._backward_hooks = hooks
@@ -335,51 +352,86 @@ def _has_graph(tensor: Any, graph: bytes, storages: list[Any]) -> bool:
     return cpython.same_items([one.untyped_storage() for one in (tensor, *pending[1])], storages)
 
 
-def _adapt(tensor: Any, form: str, details: Any, parts: list[Any]) -> bool:
+def _adapt(tensor: Any, meta: TensorMeta, parts: list[Any]) -> bool:
     """Make an existing tensor equal to the described one, if possible."""
-    if form == "distributed":
-        if (tuple(tensor.shape), tensor.stride()) != details or tensor.placements != parts[2]:
+    if meta.form == "dense":
+        return _adapt_dense(tensor, meta, parts)
+    if meta.form == "distributed":
+        distributed = DistributedParts.of(parts)
+        if tuple(tensor.shape) != meta.wrapper.shape or tensor.stride() != meta.wrapper.strides:
             return False
-        tensor._local_tensor = parts[0]
-    elif form == "wrapper":
-        return cpython.same_items([getattr(tensor, name, None) for name in details[2]], parts[1:])
-    elif form != "dense":
-        return form in ("meta", "sharded") and _geometry(tensor) == details
-    elif tensor.untyped_storage() is not parts[0] or _geometry(tensor) != details[0]:
-        if tensor.is_inference() or tensor.device != parts[0].device or str(tensor.dtype) != details[0][0]:
+        if tensor.placements != distributed.placements:
             return False
-        tensor.data = _build(type(tensor), form, details, parts)
+        tensor._local_tensor = distributed.local_tensor
+        return True
+    if meta.form == "wrapper":
+        own_tensors = [getattr(tensor, name, None) for name in meta.wrapper.inner_names]
+        return cpython.same_items(own_tensors, WrapperParts.of(parts).inner_tensors)
+    return meta.form in ("meta", "sharded") and _geometry(tensor) == meta.geometry
+
+
+def _adapt_dense(tensor: Any, meta: TensorMeta, parts: list[Any]) -> bool:
+    storage = DenseParts.of(parts).storage
+    geometry = meta.geometry
+    if tensor.untyped_storage() is storage and _geometry(tensor) == geometry:
+        return True
+    if tensor.is_inference() or tensor.device != storage.device or str(tensor.dtype) != geometry.dtype:
+        return False
+    tensor.data = _build_dense(meta.dense, storage)
     return True
 
 
-def _build(cls: Any, form: str, details: Any, parts: list[Any]) -> Any:
+def _build(cls: Any, meta: TensorMeta, parts: list[Any]) -> Any:
     torch = _torch()
-    if form == "dense":
-        (dtype, offset, shape, stride), conjugate, negative = details
-        tensor = torch.empty(0, dtype=_dtype(dtype), device=parts[0].device).set_(
-            parts[0], offset, shape, stride
+    if meta.form == "dense":
+        return _build_dense(meta.dense, DenseParts.of(parts).storage)
+    if meta.form == "meta":
+        geometry = meta.geometry
+        return torch.empty_strided(
+            geometry.shape, geometry.strides, dtype=_dtype(geometry.dtype), device="meta"
         )
-        torch._C._set_conj(tensor, conjugate)
-        torch._C._set_neg(tensor, negative)
-        return tensor
-    if form == "meta":
-        return torch.empty_strided(details[2], details[3], dtype=_dtype(details[0]), device="meta")
-    if form == "sharded":
-        return torch.Tensor._make_wrapper_subclass(cls, details[2], dtype=_dtype(details[0]))
-    if form == "distributed":
-        tensor = cls.from_local(*parts, run_check=False, shape=torch.Size(details[0]), stride=details[1])
-        tensor._local_tensor = parts[0]
-        return tensor
-    if form == "wrapper":
-        shape, stride, names = details
-        return cls.__tensor_unflatten__(
-            dict(zip(names, parts[1:], strict=True)), parts[0], torch.Size(shape), stride
-        )
-    shape, coalesced = details
+    if meta.form == "sharded":
+        geometry = meta.geometry
+        return torch.Tensor._make_wrapper_subclass(cls, geometry.shape, dtype=_dtype(geometry.dtype))
+    if meta.form == "distributed":
+        return _build_distributed(cls, meta.wrapper, DistributedParts.of(parts))
+    if meta.form == "wrapper":
+        return _build_wrapper(cls, meta.wrapper, WrapperParts.of(parts))
     # The indices may not have arrived yet.
-    if form == "torch.sparse_coo":
-        return torch.sparse_coo_tensor(*parts, shape, check_invariants=False, is_coalesced=coalesced)
-    return torch.sparse_compressed_tensor(*parts, shape, layout=_dtype(form), check_invariants=False)
+    sparse = meta.sparse
+    if meta.form == "torch.sparse_coo":
+        return torch.sparse_coo_tensor(
+            *parts, sparse.shape, check_invariants=False, is_coalesced=sparse.is_coalesced
+        )
+    return torch.sparse_compressed_tensor(
+        *parts, sparse.shape, layout=_dtype(meta.form), check_invariants=False
+    )
+
+
+def _build_dense(details: DenseDetails, storage: Any) -> Any:
+    torch = _torch()
+    geometry = details.geometry
+    empty = torch.empty(0, dtype=_dtype(geometry.dtype), device=storage.device)
+    tensor = empty.set_(storage, geometry.offset, geometry.shape, geometry.strides)
+    torch._C._set_conj(tensor, details.is_conjugate)
+    torch._C._set_neg(tensor, details.is_negative)
+    return tensor
+
+
+def _build_distributed(cls: Any, details: WrapperDetails, parts: DistributedParts) -> Any:
+    shape = _torch().Size(details.shape)
+    tensor = cls.from_local(
+        parts.local_tensor, parts.mesh, parts.placements, run_check=False, shape=shape, stride=details.strides
+    )
+    tensor._local_tensor = parts.local_tensor
+    return tensor
+
+
+def _build_wrapper(cls: Any, details: WrapperDetails, parts: WrapperParts) -> Any:
+    inner_tensors = dict(zip(details.inner_names, parts.inner_tensors, strict=True))
+    return cls.__tensor_unflatten__(
+        inner_tensors, parts.context, _torch().Size(details.shape), details.strides
+    )
 
 
 class Storages(ObjectKind):

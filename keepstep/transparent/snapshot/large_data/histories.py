@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Container, Iterable, Sequence, Set
 from itertools import chain, islice
-from typing import Any, NamedTuple
+from typing import Any
 
 from keepstep.transparent.process import cpython
+from keepstep.transparent.snapshot.images.fields import HistoryState
 from keepstep.transparent.snapshot.large_data.blocks import (
     HistoryBlock,
     OversizedBlockError,
@@ -32,15 +33,6 @@ _CREDIT_S = 5e-5  # per capture, towards a check that exceeds the allowance
 # Sealing an item costs several walks of it. So a history is given up if changes keep undoing this share of it per capture.
 _TOLERATED_SHARE = 1 / 16
 _MAX_DEBT = 3.0  # in whole histories
-
-
-class HistoryState(NamedTuple):
-    """The part of a history's `meta` that follows that of a box."""
-
-    block_count: int
-    sealed_items: int
-    max_block_items: int
-    is_edited: bool
 
 
 class ContainerHistory:

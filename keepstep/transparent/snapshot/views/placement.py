@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.images.comparison import paths
+from keepstep.transparent.snapshot.images.fields import ArrayChildren, ArrayMeta, RuleChildren
 from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.images.memory_map import (
     BlockIndex,
@@ -127,7 +128,7 @@ class ViewPlacement:
         """Return memory for views whose owner is not in the snapshot, or None if copies will do."""
         first = group[0]
         node = self._image.table.get(first.key)
-        is_strided = node is not None and node.kind == "array" and node.meta[2] != first.strides
+        is_strided = node is not None and node.kind == "array" and ArrayMeta.of(node).strides != first.strides
         if len(group) == 1 and not is_strided:
             return None
         memory = bytearray(max(view.end for view in group) - first.start + _ALIGNMENT)
@@ -161,11 +162,13 @@ class ViewPlacement:
         is_placed = existing is not None and _shift_of(existing, view) == memory.shift
         if node.kind == "storage":
             return existing if is_placed else _storage_at(memory, view)
-        cls = value(node.children[0])
-        if node.kind != "array":
+        if node.kind != "array":  # an object of ctypes, which has a rule
+            cls = value(RuleChildren.of(node).cls)
             return existing if is_placed else cls.from_buffer(_window(memory, view))
-        shape = node.meta[1]
-        dtype = value(node.children[1])
+        children = ArrayChildren.of(node)
+        cls = value(children.cls)
+        dtype = value(children.dtype)
+        shape = ArrayMeta.of(node).shape
         if is_placed and existing.flags.writeable and (existing.shape, existing.dtype) == (shape, dtype):
             return existing
         return _array_at(memory, view, cls, shape, dtype)
