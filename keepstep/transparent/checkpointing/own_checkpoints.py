@@ -10,19 +10,25 @@ from __future__ import annotations
 import collections
 import contextlib
 import os
-import re
 import stat
 import threading
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, NoReturn
 
 from keepstep import clock
 from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.events import OwnCheckpointChecked, OwnCheckpointOutcome
 from keepstep.exit_codes import EXIT_STRANDED
 from keepstep.patching.patches import Patches
+from keepstep.transparent.checkpointing.recognition import (
+    MAX_SEARCHED_ENTRIES,
+    SNAPSHOT_NAME,
+    LoadEvidence,
+    count_updates,
+    may_be_checkpoint,
+)
 from keepstep.transparent.process import launch
-from keepstep.transparent.sandbox import checkpoints, paths, places
+from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.history import History, name_key
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.wire.memory.shared_memory import Phase
@@ -37,21 +43,7 @@ if TYPE_CHECKING:
     from keepstep.transparent.session import TransparentSession
 
 UPDATES = "updates"  # in a header's contents: the result of `count_updates`
-MAX_SEARCHED_ENTRIES = 20_000
 _MAX_WAIT_S = 6 * 3600.0  # for the setups of the other ranks
-# `from_pretrained` and torch.distributed.checkpoint load these without calling `load_state_dict`.
-LOADED_IN_PLACE = re.compile(r"(model[-\dof]*\.(safetensors|bin)|\.distcp|/\.metadata)$")
-
-
-def count_updates() -> int | None:
-    """Return the highest step counter of the script's optimizers, or None if none has counted. SGD never does."""
-    from keepstep.transparent.tensors.optim.optimizers import tracked_optimizers
-
-    counts = [0]
-    for optimizer in tracked_optimizers():
-        with contextlib.suppress(Exception):  # a library's optimizer may keep any kind of state
-            counts.append(max(int(state["step"]) for state in optimizer.state.values() if state))
-    return max(counts) or None
 
 
 class OwnCheckpointCheck:
@@ -92,7 +84,8 @@ class OwnCheckpointCheck:
         self._shown: str | None = None  # the path at which hiding has ended
         self._own: str | None = None  # the first recent checkpoint of the job that the script has opened
         self._staged: str | None = None  # the same for those that were put here between jobs
-        self._has_loaded_weights = False
+        # This rank runs alone, so a load may fail that would succeed with the other ranks.
+        self._evidence = LoadEvidence(counts_failed_loads=True)
         self._patches = Patches()
         self._deadline: threading.Timer | None = None
 
@@ -135,36 +128,25 @@ class OwnCheckpointCheck:
         if not was_missed and not any(first <= found.st_mtime_ns <= last for first, last in self._runs):
             self._staged = self._staged or path
             return
-        self._has_loaded_weights |= LOADED_IN_PLACE.search(path) is not None
+        self._evidence.note_read(path)
         if self._own is None:
             self._own = path
-            self._patches.on_import(
-                {"torch": lambda torch: self._patches.method(torch.nn.Module, "load_state_dict", self._load)}
-            )
+            self._evidence.watch_modules(self._patches)
             # This rank runs alone, so its loading may wait for the others in vain.
             outcome = "loaded" if self._may_restore else "ignored"
             self._deadline = threading.Timer(self._timeout_s, self._report, (outcome, path))
             self._deadline.daemon = True
             self._deadline.start()
 
-    def _load(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        self._has_loaded_weights = True
-        return original(*args, **kwargs)
-
     def _is_recent_checkpoint(self, path: str, found: os.stat_result) -> bool:
-        if found.st_mtime_ns <= self._since_ns or not stat.S_ISREG(found.st_mode) or path.endswith(".json"):
+        if found.st_mtime_ns <= self._since_ns or self._is_snapshot(os.path.dirname(path)):
             return False
-        if self._is_snapshot(os.path.dirname(path)) or places.is_shared_with_job(path):
-            return False
-        try:
-            return LOADED_IN_PLACE.search(path) is not None or checkpoints.is_checkpoint(path)
-        except OSError:  # the script cannot read it either
-            return False
+        return may_be_checkpoint(path, found)
 
     def _is_snapshot(self, folder: str) -> bool:
         """A script may save in the checkpoint directory too."""
         parent, name = os.path.split(folder)
-        return parent == self._snapshots and re.fullmatch(r"step-\d+-\w+-g\w+", name) is not None
+        return parent == self._snapshots and SNAPSHOT_NAME.fullmatch(name) is not None
 
     def _holds_recent_checkpoint(self, place: str) -> bool:
         """Search breadth first. A tree that is too large is taken to hold one, which only costs a second setup."""
@@ -201,7 +183,7 @@ class OwnCheckpointCheck:
         updates = count_updates()
         ahead = None if updates is None or self._saved_updates is None else updates - self._saved_updates
         loaded = None
-        if self._own is not None and (self._has_loaded_weights or updates is not None):
+        if self._evidence.has_loaded(has_updates=updates is not None):
             loaded = self._own
         elif ahead is not None and ahead > 0:
             # Pretrained weights that are copied for each job are recent too, so only the counter proves progress.

@@ -23,8 +23,9 @@ from keepstep.transparent.checkpointing import contents, parts
 from keepstep.transparent.checkpointing.identity import IdentityObserver
 from keepstep.transparent.checkpointing.mirror_copy import copy_mirror
 from keepstep.transparent.checkpointing.models import Models
-from keepstep.transparent.checkpointing.own_checkpoints import UPDATES, count_updates
+from keepstep.transparent.checkpointing.own_checkpoints import UPDATES
 from keepstep.transparent.checkpointing.parts import StagedRank
+from keepstep.transparent.checkpointing.recognition import count_updates
 from keepstep.transparent.checkpointing.secondary import secondary_weights
 from keepstep.transparent.checkpointing.storage_history import StorageHistory
 from keepstep.transparent.loaders.copies import keeper

@@ -18,8 +18,8 @@ from typing import Any, NoReturn
 
 from keepstep.core.types import ScriptSaves
 from keepstep.patching.patches import Patches
-from keepstep.transparent.checkpointing.own_checkpoints import LOADED_IN_PLACE
-from keepstep.transparent.restarting.lookups import FileListener, is_saved_state, saved_files
+from keepstep.transparent.checkpointing.recognition import LoadEvidence, is_saved_state
+from keepstep.transparent.restarting.lookups import FileListener, saved_files
 from keepstep.transparent.sandbox import checkpoints, native, paths, places
 from keepstep.transparent.sandbox.inputs.start_checkpoints import (
     Rotation,
@@ -63,7 +63,7 @@ class RestartGuard(FileListener):
         self._started_ns = time.time_ns()
         self._pid: int | None = os.getpid()  # None once it has stopped
         self._read: dict[str, int] = {}  # when each of the job's checkpoint files was written
-        self._has_loaded_weights = False
+        self._evidence = LoadEvidence(counts_failed_loads=False)
         self._loaded: str | None = None
         self._copied_bytes = 0
         super().__init__()
@@ -81,9 +81,7 @@ class RestartGuard(FileListener):
         lasting.function(shutil, "rmtree", self._remove)
         lasting.spread()
         lasting.method(subprocess.Popen, "_execute_child", self._execute_child)
-        lasting.on_import(
-            {"torch": lambda torch: lasting.method(torch.nn.Module, "load_state_dict", self._load)}
-        )
+        self._evidence.watch_modules(lasting)
 
     def stop(self) -> None:
         super().stop()
@@ -97,7 +95,7 @@ class RestartGuard(FileListener):
     def require_loaded(self, action: str, *, has_updates: bool = False) -> str:
         """Return a file of the newest checkpoint if the script has loaded that. Otherwise reject the `action`."""
         if self._loaded is None:
-            if not self._read or not (self._has_loaded_weights or has_updates):
+            if not self._evidence.has_loaded(has_updates=has_updates):
                 self._reject(
                     f"it was about to {action} without having loaded a checkpoint in {self._saves.folder}"
                 )
@@ -120,12 +118,7 @@ class RestartGuard(FileListener):
             is_inside = paths.within(real, self._folder) or paths.within(path, self._saves.folder)
             if is_inside and is_saved_state(real, found):
                 self._read[real] = found.st_mtime_ns
-                self._has_loaded_weights |= LOADED_IN_PLACE.search(real) is not None
-
-    def _load(self, original: Any, /, *args: Any, **kwargs: Any) -> Any:
-        result = original(*args, **kwargs)
-        self._has_loaded_weights |= bool(self._read)
-        return result
+                self._evidence.note_read(real)
 
     def _find_newer(self, path: str) -> str | None:
         """Return a later checkpoint beside the file at `path`, or beside one of its directories."""

@@ -16,20 +16,15 @@ from typing import Any, NamedTuple
 
 from keepstep.patching.patches import Patches
 from keepstep.system.code_origin import CodeOrigin, library_folders, origin_by_name
+from keepstep.transparent.checkpointing.recognition import MAX_SEARCHED_ENTRIES, SNAPSHOT_NAME, is_saved_state
 from keepstep.transparent.sandbox import places
-from keepstep.transparent.sandbox.inputs.start_checkpoints import (
-    has_checkpoint_name,
-    holds_training_state,
-    is_complete_file,
-)
+from keepstep.transparent.sandbox.inputs.start_checkpoints import has_checkpoint_name
 from keepstep.transparent.sandbox.originals import files, posix
 from keepstep.worker.process.inputs.setup_recorder import SetupListener, SetupRecorder
 
 MAX_LOOKUPS = 2000
 MAX_LOOKUPS_PER_DIRECTORY = 200
-MAX_SEARCHED_ENTRIES = 20_000
 _MAX_POINTER_BYTES = 256
-_SNAPSHOT = re.compile(r"step-\d+-\w+-g\w+")  # Keepstep's own, in --checkpoint-dir
 _STEP_FOLDER = re.compile(r"(checkpoint|ckpt|(global_?)?step|iter|epoch)[-_=]?\d+")
 # These functions and modules look at files for another purpose. The last function is Lightning's.
 _OTHER_FUNCTIONS = {"makedirs", "mkdir", "realpath", "resolve", "rmtree", "__warn_if_dir_not_empty"}
@@ -175,21 +170,12 @@ def saved_files(root: str, since_ns: int, *, skipped: Collection[str] = ()) -> I
         with contextlib.suppress(OSError):  # the script rotates its checkpoints
             found = posix.stat(path)
             is_recent = found.st_mtime_ns > since_ns
-            if _SNAPSHOT.match(os.path.basename(path)) or (path != root and path in skipped):
+            if SNAPSHOT_NAME.match(os.path.basename(path)) or (path != root and path in skipped):
                 continue
             if stat.S_ISDIR(found.st_mode) and (is_recent or path == root):
                 pending += (os.path.join(path, name) for name in posix.listdir(path))
             elif is_recent and is_saved_state(path, found):
                 yield path
-
-
-def is_saved_state(path: str, found: os.stat_result) -> bool:
-    """Return whether a file holds training state, and is complete. Raises OSError."""
-    return (
-        stat.S_ISREG(found.st_mode)
-        and holds_training_state(path, path, found.st_size)
-        and is_complete_file(path)
-    )
 
 
 def _integers(text: str) -> set[int]:

@@ -20,7 +20,7 @@ from keepstep.core.events import RestartChecked, ScriptSaveFound
 from keepstep.core.launch import SCRIPT_SAVES_VARIABLE
 from keepstep.core.types import ScriptSaves
 from keepstep.patching.patches import Patches
-from keepstep.transparent.checkpointing.own_checkpoints import count_updates
+from keepstep.transparent.checkpointing.recognition import count_updates
 from keepstep.transparent.restarting.guard import RestartGuard
 from keepstep.transparent.restarting.lookups import SetupLookups
 from keepstep.worker.process.output import print_own
