@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import sysconfig
+import time
 from pathlib import Path
 
 import torch
@@ -47,6 +48,7 @@ def standard_library_text() -> Tensor:
 def main() -> None:
     parser = argparse.ArgumentParser(description="Train a small GPT with DDP.")
     parser.add_argument("--steps", type=int, default=80)
+    parser.add_argument("--pause", type=float, default=0.0, help="seconds to sleep after each step")
     arguments = parser.parse_args()
     dist.init_process_group("gloo")
     rank = dist.get_rank()
@@ -64,6 +66,7 @@ def main() -> None:
         optimizer.step()
         scheduler.step()
         optimizer.zero_grad()
+        time.sleep(arguments.pause)
     dist.destroy_process_group()
 
 

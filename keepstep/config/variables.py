@@ -9,10 +9,12 @@ from keepstep.inputs.messages import closest, quoted, shortened
 from keepstep.inputs.quantities import QuantityError, size_bytes
 
 PREFIX = "KEEPSTEP_"
+VERBOSE_VARIABLE = f"{PREFIX}VERBOSE"
 # All names below lack the prefix.
 BESIDES_SETTINGS = (
     *("CONFIG", "JOB_TOKEN", "WEBHOOK_SECRET", "DISABLE", "EXTENSION", "FINGERPRINT"),
     *("SANDBOX", "SANDBOX_DIR", "LOG_BYTES", "SHARD_LOG_BYTES", "CHECKPOINT_SECRET", "RESUME_DESPITE"),
+    "VERBOSE",
 )
 # Set by Keepstep for its child processes, or by its tools for the jobs that they start.
 INTERNAL = (
@@ -33,7 +35,13 @@ WORKER_ONLY = {
 }
 # The test suite's variables, and those that Kubernetes sets for a Service whose name begins with "keepstep".
 _FOREIGN = re.compile(r"(TEST|SOAK)_.*|FUZZ|(.*_)?(SERVICE_(HOST|PORT.*)|PORT_\d+_(TCP|UDP|SCTP).*)")
+_OFF = ("", "0", "no", "false", "off")
 _SIMILAR_NAME = re.compile(r"KE+P+S?[_-]?S?TE+P+S?[_-]*(.+)", re.IGNORECASE)
+
+
+def is_verbose(environ: Mapping[str, str]) -> bool:
+    """Return whether the user has asked for the details of Keepstep's decisions."""
+    return environ.get(VERBOSE_VARIABLE, "").lower() not in _OFF
 
 
 def variable_warnings(environ: Mapping[str, str]) -> list[str]:
@@ -45,7 +53,7 @@ def variable_warnings(environ: Mapping[str, str]) -> list[str]:
         if (fix := _fix(name, environ[name], in_worker))
     ]
     disable = environ.get(f"{PREFIX}DISABLE", "")
-    if disable.lower() not in ("", "0", "1", "no", "false", "off"):
+    if disable.lower() not in (*_OFF, "1"):
         warnings.append(f"{PREFIX}DISABLE={quoted(disable)} is ignored: only 1 turns Keepstep off")
     extension = environ.get(f"{PREFIX}EXTENSION", "")
     if extension not in ("", "auto", "off"):

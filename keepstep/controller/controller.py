@@ -126,7 +126,8 @@ class Controller:
     """The controller of one job. `run` returns the job's exit code.
 
     Args:
-        say: Called as `log_line(text, level)` to log a line for the user.
+        log_line: Called as `log_line(text, level)` to log a line for the user.
+        log_decision: Takes the state machine's lines. By default, `log_line` gets their full text.
         heartbeat_timeout_s: Time without a message after which an agent is reported as missing heartbeats.
         outlived: Whether agents and training continue if this controller crashes, so that another
             controller can resume from the ledger. Otherwise the job ends with the controller.
@@ -141,6 +142,7 @@ class Controller:
         token: str,
         ledger: Ledger,
         log_line: Callable[[str, str], None],
+        log_decision: Callable[[act.Log], None] | None = None,
         heartbeat_timeout_s: float = DEFAULT_TIMEOUT_S,
         workers_may_outlive: bool = False,
         policy: Policy | None = None,
@@ -154,6 +156,7 @@ class Controller:
         self.incidents = IncidentIndex()
         self.health = HealthMonitor(policy or Policy(), partial(machine.snapshot, 0), self._put)
         self._machine, self._ledger, self._log_line = machine, ledger, log_line
+        self._log_decision = log_decision or (lambda line: self._log_line(line.text, line.level))
         self._outlived, self._abandoned = workers_may_outlive, False
         self._events: asyncio.Queue[evt.Event | act.Persist] = asyncio.Queue(MAX_WAITING_EVENTS)
         self._consecutive = 0
@@ -536,7 +539,7 @@ class Controller:
                 for node in self._links:
                     self._send(node, action)
             case act.Log():
-                self._log_line(action.text, action.level)
+                self._log_decision(action)
             case act.EndJob():
                 self._end = action
             case act.Persist():

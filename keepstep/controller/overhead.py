@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.core.launch import TRANSPARENT
-from keepstep.core.overhead import OverheadTimed, format_overhead, with_added_time
+from keepstep.core.overhead import OverheadTimed, format_overhead, shown_advice, with_added_time
 
 # The costliest node is chosen anew for each window, because ranks move. A window needs both of these.
 WINDOW_STEPS, WINDOW_S = 10, 10.0
@@ -89,7 +89,7 @@ class JobOverhead:
         self._remedy = None if is_first else self._choose_remedy(latest)
         if self._remedy is not None and not self._has_logged:
             self._has_logged = True
-            self._log_line(str(self._advice(self._closed)), "warning")
+            self._log_line(shown_advice(str(self._advice(self._closed))), "warning")
         return latest
 
     def _choose_remedy(self, latest: OverheadTimed) -> str | None:

@@ -457,10 +457,17 @@ class StayForCheckpoint:
 
 @message("Say")
 class Log:
-    """Write a line to the console. `level` is "info", "warning", "error", or "debug" for simulations only."""
+    """Write a line to the controller's log and to the console.
+
+    Attributes:
+        level: "info", "warning", "error", or "debug" for a line that no console shows.
+        brief: Replaces `text` on a console that is not verbose. It says whether the job is protected, what a
+            failure has cost or what the user must do, and is empty if `text` says none of that.
+    """
 
     text: str
     level: str = "info"
+    brief: str | None = None
 
 
 @message("EndJob")

@@ -13,6 +13,14 @@ OVERHEAD_CEILING = 100.0
 # Workers sum their waits for a mirror over windows that have both. In six steps, a mirror renews each of its bases.
 MIRROR_WINDOW_STEPS = 6
 MIRROR_WINDOW_S = 5.0
+# What users are told after the first sentence of a stored advice, by the start of its cause. The stored remedies
+# include changes to the training itself, such as larger batches, which a few percent of time do not justify.
+_SHOWN_REMEDIES = {
+    "snapshots,": "No action is needed: that time is fixed, so longer steps are slowed less",
+    "snapshots of": "To lower it, register less per-rank state",
+    "collectives": "No action is needed: that time grows with their number",
+    "mirrors": "Use --redundancy local if they cross the network, or rely on checkpoints with --redundancy off",
+}
 
 
 def overhead_of(*, added_s: float, total_s: float) -> float:
@@ -32,6 +40,15 @@ def format_overhead(overhead: float) -> str:
     if overhead >= OVERHEAD_CEILING:
         return f"over {OVERHEAD_CEILING:,.0%}"
     return f"{overhead:.1%}" if overhead < 1 else f"{overhead:,.0%}"
+
+
+def shown_advice(advice: str) -> str:
+    """Reword the `advice` of a status or a ledger entry for display."""
+    finding = advice.partition(". ")[0]
+    for cause, remedy in _SHOWN_REMEDIES.items():
+        if f"mostly for {cause}" in finding:
+            return f"{finding}. {remedy}"
+    return advice
 
 
 def with_added_time(measured: Mapping[str, Any]) -> dict[str, Any]:

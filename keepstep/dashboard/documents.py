@@ -17,6 +17,7 @@ from keepstep.client.views.health import format_reading
 from keepstep.client.views.status import summary_lines
 from keepstep.core.accounting.guarantee import Terms, report
 from keepstep.core.events import SEVERITIES
+from keepstep.core.state.incident_text import incident_title
 from keepstep.dashboard.feed import Feed, UnavailableError
 from keepstep.dashboard.figures import figures
 from keepstep.dashboard.follower import JobFollower, JobStatus
@@ -99,6 +100,7 @@ class Documents:
         return {
             "now_s": time.time(),
             "status": status,
+            "incident_title": status["incident"] and incident_title(status["incident"]),
             "connection": snapshot.connection,
             "notices": snapshot.notices,
             "protection": protection_document(snapshot, replicas),

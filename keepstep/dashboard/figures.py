@@ -8,10 +8,11 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from keepstep.client.views.incident import format_incident, format_outcome
+from keepstep.client.views.incident import blame_finding, format_incident
 from keepstep.client.views.status import overhead_causes, shown_state
 from keepstep.core.launch import TRANSPARENT
-from keepstep.core.overhead import format_overhead, with_added_time
+from keepstep.core.overhead import format_overhead, shown_advice, with_added_time
+from keepstep.core.state.incident_text import format_outcome, incident_title
 from keepstep.core.text import counted, span
 from keepstep.dashboard.charts import HEIGHT, WIDTH, charts
 from keepstep.dashboard.stats import RunStats, is_starting
@@ -88,7 +89,7 @@ def notes(stats: RunStats) -> list[str]:
     """Return caveats about the figures."""
     found = []
     if advice := (stats.status.get("overhead") or {}).get("advice"):
-        found.append(f"{advice}.")
+        found.append(f"{shown_advice(advice)}.")
     if not stats.step_times_s and not is_starting(stats.status):
         # Transparent mode reports its steps itself, and an unprotected script has no `run`.
         can_report = (
@@ -161,11 +162,11 @@ def incident_card(incident: Mapping[str, Any], stats: RunStats) -> dict[str, Any
         "number": incident["number"],
         "open": incident["state"] == "open",
         "planned": incident.get("resolution") == "moved" and not incident.get("victims"),
-        "reason": incident.get("reason", ""),
+        "reason": incident_title(incident),
         "when": time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(incident["time_s"])),
         "step": stats.step_of(incident["number"]),
         "outcome": format_outcome(incident),
-        "blame": (incident.get("blame") or {}).get("text", ""),
+        "blame": blame_finding(incident),
         "phases": bars,
         "details": format_incident(incident),
     }

@@ -12,7 +12,7 @@ from keepstep.ledger.store import Ledger, LedgerReader
 
 # What a run leaves behind, with the ledger last: an interrupted move is completed by the next launch.
 _RUN_FILES = (
-    *("logs", "reports", "evidence", "faults", "fill", "health", "net", "dashboard.log"),
+    *("logs", "reports", "evidence", "faults", "fill", "health", "net", "dashboard.log", "controller.log"),
     *("controller-*-*", "deputy-*", "controller*.json", "job.json", "ledger.sqlite?*", "ledger.sqlite"),
 )
 

@@ -16,6 +16,7 @@ from keepstep.agent.workers.process import Process
 from keepstep.client.discovery import find_successor
 from keepstep.config.addresses import Endpoint, parse_join
 from keepstep.config.auth import Credentials
+from keepstep.config.variables import VERBOSE_VARIABLE
 from keepstep.core.failover.messages import ControllerMoved
 from keepstep.exit_codes import EXIT_INTERNAL
 from keepstep.ledger.rundir import RunDirectory, write_private
@@ -145,4 +146,8 @@ def _find_process(folder: Path) -> tuple[int, int] | None:
 
 def _without_settings(environ: Mapping[str, str]) -> dict[str, str]:
     """Remove this node's settings, which must not override the job's."""
-    return {name: text for name, text in environ.items() if not name.startswith(("KEEPSTEP_", "PET_"))}
+    return {
+        name: text
+        for name, text in environ.items()
+        if name == VERBOSE_VARIABLE or not name.startswith(("KEEPSTEP_", "PET_"))
+    }

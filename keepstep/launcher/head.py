@@ -26,16 +26,18 @@ from keepstep.agent.config import ConsoleLine
 from keepstep.agent.tasks import tick
 from keepstep.agent.workers import limits
 from keepstep.agent.workers.limits import size_warning
-from keepstep.client.views.status import MAX_ROWS, draw_table, overhead_lines, progress_line
+from keepstep.client.views.status import MAX_ROWS, draw_table, is_protected, overhead_line, progress_line
 from keepstep.config import gpu_count
 from keepstep.config.addresses import is_wildcard
 from keepstep.config.options import NodeOptions, RunOptions
 from keepstep.config.script_scan import calls_init, is_python_program
 from keepstep.config.settings import STOP_SIGNALS
+from keepstep.config.variables import is_verbose
 from keepstep.controller import resume
 from keepstep.controller.api.app import build_app
 from keepstep.controller.api.server import Server, bind
 from keepstep.controller.controller import Controller
+from keepstep.controller.decision_log import DecisionLog
 from keepstep.controller.preemption import PreemptionRunner
 from keepstep.controller.tuning import batching_loop, short_gc_pauses
 from keepstep.core.causes import EndCause
@@ -76,6 +78,7 @@ if TYPE_CHECKING:
 
 AGENT_END_TIMEOUT_S = 20.0
 PUBLISH_RETRY_S = 2.0
+PROTECTION_POLL_S = 2.0  # the longest delay of the line "protection on"
 STATUS_SLEEP_FACTOR = 200  # after building a status, sleep at least this many times as long as that took
 
 
@@ -139,6 +142,7 @@ def launch(options: RunOptions, warnings: Sequence[str], supervisor: Supervisor 
             with asyncio.Runner(loop_factory=batching_loop) as runner:
                 return runner.run(job.run(server, warnings))
         finally:
+            job.decisions.close()
             job.terminal.close()
             over = not options.workers_may_outlive or resume.has_ended(ledger)
     finally:
@@ -198,6 +202,7 @@ class _Job:
         self.terminal = Terminal(
             draw=lambda: draw_table(self._view), progress=lambda: progress_line(self._view)
         )
+        self.decisions = DecisionLog(run_dir.path, self.terminal.log_line, is_verbose=is_verbose(os.environ))
         spec = _spec(options) if resumed is None else resumed.spec
         config = replace(_machine_config(options), job=spec.job, checkpoints=spec.checkpoints)
         config = replace(config, nodes_are_replaced=supervisor is not None)
@@ -216,6 +221,7 @@ class _Job:
             token=options.trust.token or (new_token() if resumed is None else resumed.token),
             ledger=ledger,
             log_line=self.terminal.log_line,
+            log_decision=self.decisions.write,
             workers_may_outlive=options.workers_may_outlive,
             policy=options.policy,
             exclusions_dir=options.exclusions_dir,
@@ -321,8 +327,8 @@ class _Job:
                     await dashboard.close()  # it follows the new controller
         if code == 0 and (missed := missed_faults(os.environ.get("KEEPSTEP_FAULTS", ""), self._run_dir.path)):
             log_line(missed, "warning")
-        for line in overhead_lines(self.controller.overhead.body()):
-            log_line(line)
+        if (overhead := self.controller.overhead.body()) is not None:
+            log_line(overhead_line(overhead))
         log_line(summary(self.controller, code, self._ledger.head, time.monotonic() - self._started_s))
         return code
 
@@ -436,10 +442,16 @@ class _Job:
         Building it blocks the event loop, so it holds only the rows that are displayed and is limited to a
         small share of the time.
         """
+        was_protected = False
         while True:
             began_s = time.monotonic()
             self._view = self.controller.status(MAX_ROWS)
-            await tick(self.terminal.refresh_s, STATUS_SLEEP_FACTOR * (time.monotonic() - began_s))
+            # The controller logs later changes itself, with their reasons.
+            if not was_protected and is_protected(self._view):
+                was_protected = True
+                self.terminal.log_line("protection on: a failed rank's state can be restored")
+            pause_s = STATUS_SLEEP_FACTOR * (time.monotonic() - began_s)
+            await tick(self.terminal.refresh_s, pause_s if was_protected else min(pause_s, PROTECTION_POLL_S))
 
     async def _end_agent(self, agent: asyncio.Task[None]) -> None:
         """Wait for the agent to exit after Stop, then cancel it. A cancelled agent still stops its workers."""
@@ -619,4 +631,4 @@ def summary(controller: Controller, code: int, head: str, seconds: float) -> str
     ended = "finished" if code == 0 else f"ended with exit code {code}"
     if code == 0 and (steps := controller.final_step):
         what = f"{counted(steps, 'step')}, {what}"
-    return f"job {controller.spec.job} {ended} after {seconds:.1f} s: {what}; history checksum {head[:16]}"
+    return f"job {controller.spec.job} {ended} after {seconds:.1f} s: {what}; history checksum {head[:16]} (for audits)"

@@ -22,7 +22,7 @@ SHOWN_FOLDER = "/shared/tutorial"
 WAIT_S = 600.0
 # Steps, fractions, PIDs and hashes differ between runs. Small numbers, such as ranks and lost steps, must not.
 # Whether a step is recomputed depends on the moment of the kill.
-VARYING = re.compile(r"(?<=recomputed )1|(?<=step )[1-9]\d*|\d+\.\d+|\b(?:\d{2,}|[0-9a-f]{4,})\b")
+VARYING = re.compile(r"1(?= recomputed)|(?<=step )[1-9]\d*|\d+\.\d+|\b(?:\d{2,}|[0-9a-f]{4,})\b")
 
 
 def blocks(heading: str) -> list[str]:
@@ -86,6 +86,7 @@ class TutorialShell:
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}",
             "CUDA_VISIBLE_DEVICES": "",
             "HF_HUB_OFFLINE": "1",
+            "KEEPSTEP_VERBOSE": "0",
             "OMP_NUM_THREADS": "1",
         }
 

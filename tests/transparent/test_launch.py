@@ -75,7 +75,7 @@ def test_a_lost_node_is_recovered_and_reported_as_unverified(tmp_path: Path, bas
     [incident] = outcome.incidents
     assert not incident["bit_exact"] and incident["unverified"]
     shown = keepstep("incidents", "show", "1", "--run", outcome.run_dir)
-    assert f"unverified {incident['unverified']}" in shown and "not bit for bit" not in shown
+    assert f"unverified {incident['unverified']}" in shown and "not exact" not in shown
     guarantee = json.loads(keepstep("guarantee", "report", "--json", outcome.run_dir))
     assert (guarantee["total"]["failures"], guarantee["total"]["resolved"], guarantee["unverified"]) == (
         1,
@@ -84,7 +84,7 @@ def test_a_lost_node_is_recovered_and_reported_as_unverified(tmp_path: Path, bas
     )
     keepstep("report", "--run", outcome.run_dir, "--html", tmp_path / "report.html")
     page = (tmp_path / "report.html").read_text()
-    assert "transparent mode" in page and "restored from live copies, unverified" in page
+    assert "transparent mode" in page and "recomputed, exactness unverified" in page
 
 
 def test_a_replacement_has_the_lost_ranks_variables_and_a_silent_warm_up(

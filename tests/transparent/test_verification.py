@@ -21,17 +21,29 @@ def results(outcome):
 def test_the_quick_start_becomes_verified_and_recovers_as_bit_exact(tmp_path):
     source = re.search(r"## Quick start.*?```python\n(.*?)```", README.read_text(), re.DOTALL)[1]
     # Fewer steps, of the same size.
-    shortened = source.replace("range(50)", "range(1)")
+    shortened = source.replace("range(12)", "range(1)")
     assert shortened != source
     (tmp_path / "train.py").write_text(shortened)
-    outcome = check(
-        tmp_path, JobDescription(tmp_path / "train.py", options=("--tee", "3")), [Drills(), Kill()]
-    )
+    job = JobDescription(tmp_path / "train.py", options=("--tee", "3"), environment={"KEEPSTEP_VERBOSE": "0"})
+    outcome = check(tmp_path, job, [Drills(), Kill()])
 
     assert results(outcome) == [(0, "passed"), (1, "passed")], outcome.describe()
     assert outcome.incidents[0]["bit_exact"], outcome.describe()
     printed = re.findall(r"\[rank (\d) \| worker (\d) \| gen 1\] the last loss is \d", outcome.console)
     assert set(printed) == {("0", "0"), ("1", "2")}, outcome.console
+
+    console = "\n".join(
+        re.findall(r"(?m)^keepstep: (?!running: |recovering: |warning: )(.*)", outcome.console)
+    )
+    recovery = (
+        r"error: rank 1 was killed by SIGKILL at step \d+\n"
+        r"a spare takes over rank 1; .*\n"
+        r"incident 1: restored from live copies in [\d.]+ s: 0 steps lost, [01] recomputed, exact\n"
+    )
+    assert re.search(rf"(?s:recoveries are verified as exact: .*){recovery}", console), console
+    assert console.count("protection on: ") == 1, console
+    assert not re.findall(r"generation|worker \d|census|drill |shard|rebuilt|committed", console), console
+    assert "generation 1: rank 1: worker 1 failed" in (outcome.run_dir / "controller.log").read_text()
 
 
 def test_library_state_is_adopted_and_recoveries_are_verified_after_the_drills(tmp_path):

@@ -76,7 +76,7 @@ def test_quick_start_survives_a_kill(
     [incident] = json.loads(installed.run("keepstep incidents --run quick --json"))
     assert (incident["resolution"], incident["steps_lost"]) == ("rebuilt", 0)
     status = installed.run("keepstep status quick")
-    assert f"finished  step {STEPS}  generation 1\n" in status and "finished after" in status
+    assert f"finished  step {STEPS}\n" in status and "finished after" in status
     assert "SIGKILL" in installed.run("keepstep incidents show 1 --run quick")
 
     is_compiled = not environment.endswith("without_compiler")

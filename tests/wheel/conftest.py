@@ -148,8 +148,8 @@ def install_with_pip(
 def write_inputs(folder: Path) -> None:
     """Write the quick start of both modes, shortened to two epochs, and a token."""
     script = re.findall(r"(?ms)^```python\n(.*?)^```", (ROOT / "README.md").read_text(encoding="utf-8"))[0]
-    assert "range(50)" in script
-    (folder / "unmodified.py").write_text(script.replace("range(50)", "range(2)"))
+    assert "range(12)" in script
+    (folder / "unmodified.py").write_text(script.replace("range(12)", "range(2)"))
     # `prove` runs a script four times, and needs no time for a kill from outside.
     assert "8192, 16, 64" in script
     (folder / "short_sequences.py").write_text(script.replace("8192, 16, 64", "8192, 2, 64"))

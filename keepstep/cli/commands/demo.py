@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import random
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 from keepstep.cli.declaration import CommandExit, Option, command
 from keepstep.errors import UsageError
@@ -61,7 +62,7 @@ def show_outcome(console: Console, outcome: DemoOutcome, chart: Path | None) -> 
     longest = max(outcome.phases_s.values(), default=0.0) or 1.0
     for name, seconds in outcome.phases_s.items():
         bar = "█" * max(1, round(30 * seconds / longest))
-        table.add_row(name, f"{1000 * seconds:.0f} ms", Text(bar, "cyan"))
+        table.add_row(name.replace("_", "-"), f"{1000 * seconds:.0f} ms", Text(bar, "cyan"))
     console.print()
     console.print(table)
     recovery_s = outcome.kill_to_next_new_step_s
@@ -69,6 +70,12 @@ def show_outcome(console: Console, outcome: DemoOutcome, chart: Path | None) -> 
     console.print(f"kill to the next new step   {'never' if recovery_s is None else f'{recovery_s:.3f} s'}")
     console.print(f"committed steps lost        {outcome.committed_steps_lost}")
     console.print(f"steps recomputed            {outcome.recomputed_steps}")
+    if outcome.exactness is not None:
+        console.print(f"recovery                    {outcome.exactness}")
+    if outcome.overhead is not None:
+        console.print()
+        for line in explain_overhead(outcome.overhead):
+            console.print(line, soft_wrap=True)
     compared = outcome.comparison
     if outcome.identical:
         verdict = Text.assemble(
@@ -81,3 +88,19 @@ def show_outcome(console: Console, outcome: DemoOutcome, chart: Path | None) -> 
     console.print()
     console.print(verdict, soft_wrap=True)
     console.print(f"chart: {chart}" if chart else "no chart: install matplotlib (the `demo` extra)")
+
+
+def explain_overhead(overhead: Mapping[str, Any]) -> list[str]:
+    """Give the demo's overhead, and the one that Keepstep's benchmarks predict for a real job."""
+    from keepstep.client.views.status import overhead_line
+    from keepstep.core.overhead import format_overhead
+    from keepstep.tools.cost.defaults import MIRRORED_ADDED_S, REPLICATED_ADDED_S
+
+    step_s = 1.0
+    return [
+        overhead_line(overhead),
+        f"Here the steps are short, and the ranks share the CPUs with Keepstep. On GPUs with steps of {step_s:g} s, "
+        f"expect about {format_overhead(REPLICATED_ADDED_S / step_s)} with DDP and "
+        f"{format_overhead(MIRRORED_ADDED_S / step_s)} with FSDP2 in transparent mode. Those figures are "
+        "modelled, not measured: see `keepstep cost`.",
+    ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -61,6 +62,9 @@ def show(
     join: Join = None,
     token_file: TokenFile = None,
     as_json: _Json = False,
+    verbose: Annotated[
+        bool, Option("--verbose", help="Also show how the recovery was planned and checked.")
+    ] = False,
     trace: Annotated[
         Path | None,
         Option(
@@ -72,12 +76,13 @@ def show(
 ) -> None:
     """Show the details of one incident.
 
-    Prints the recovery decision and its reason, a timeline, which ranks waited for which, and where the
+    Prints what failed, what that cost, whether the recovery is exact, a timeline, which ranks waited for which, and where the
     diagnostics are stored.
     """
     from keepstep.client.clocks import with_corrected_times
     from keepstep.client.job import find_incident
     from keepstep.client.views.incident import format_incident
+    from keepstep.config.variables import is_verbose
 
     found = find_subcommand_job(ctx, run, join, token_file)
     incident = with_corrected_times(find_incident(found, number), found)
@@ -90,7 +95,7 @@ def show(
     if as_json:
         echo_json(incident)
     else:
-        echo_document(format_incident(incident))
+        echo_document(format_incident(incident, is_verbose=verbose or is_verbose(os.environ)))
 
 
 @command(incidents)

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from keepstep.core.detection.blame import BEFORE_FAILURE
 from keepstep.core.process_status import describe_status
 from keepstep.core.repeated_step import describe_comparison
 from keepstep.core.state.incident import (
@@ -18,9 +19,15 @@ from keepstep.core.state.incident import (
     RECOVERY_FAILED,
     RESTORE_FAILURES,
     announced_after_s,
-    loss_is_upper_bound,
 )
-from keepstep.core.state.launch import STEPS_UNKNOWN
+from keepstep.core.state.incident_text import (
+    describe_resolution,
+    format_outcome,
+    has_recovery_failed,
+    incident_title,
+    plain_reason,
+    skipped_action,
+)
 from keepstep.core.text import counted, size, span
 from keepstep.escaping import for_terminal
 from keepstep.ledger.incidents import labeled_phases, resumed_inexactly
@@ -51,83 +58,53 @@ def format_summary(incident: Mapping[str, Any], now_s: float | None = None) -> l
     when, number = _clock(incident), f"{incident['number']:>3}"
     if when:
         when += f" ({span((time.time() if now_s is None else now_s) - incident['time_s'])} ago)"
-    return [f"{number}  {when}  {incident.get('reason', '')}", f"{'':>3}  {format_outcome(incident)}"]
+    return [f"{number}  {when}  {incident_title(incident)}", f"{'':>3}  {format_outcome(incident)}"]
 
 
-def format_outcome(incident: Mapping[str, Any]) -> str:
-    """Describe the outcome, duration and lost steps; in observe mode, the action that was skipped."""
-    if would := _skipped_action(incident):
-        return f"{_outcome(incident)}: {would}"
-    if incident["state"] == "open":
-        return _outcome(incident)
-    lost = _steps_lost(incident)
-    again = incident.get("steps_recomputed", 0)
-    total = _seconds(incident.get("total_s"))
-    steps = counted(lost, "step") if isinstance(lost, int) else "an unknown number of steps"
-    return f"{_outcome(incident)}: {total}, {_bound(incident)}{steps} lost, {again} recomputed{_compared(incident)}"
+def format_incident(
+    incident: Mapping[str, Any], redact: Callable[[str], str] = str, *, is_verbose: bool = True
+) -> str:
+    """Describe an incident, as plain text with visible control characters.
 
-
-def _compared(incident: Mapping[str, Any]) -> str:
-    if (comparison := incident.get("comparison")) is None:
-        return ""
-    text = f", {counted(comparison['ranks'], 'rank')} compared"
-    if comparison["batch_mismatches"]:
-        return f"{text} (other batches)"
-    if comparison["batch_ranks"] and not (comparison["loss_ranks"] or comparison["gradient_ranks"]):
-        return f"{text} (equal batches, no losses)"
-    largest = max(comparison["loss_difference"] or 0, comparison["gradient_difference"] or 0)
-    return f"{text} (largest difference {100 * largest:.3g}%)" if comparison["ranks"] else text
-
-
-def _steps_lost(incident: Mapping[str, Any]) -> int | str:
-    is_unknown = (incident.get("evidence") or {}).get(STEPS_UNKNOWN)
-    return "unknown" if is_unknown else int(incident.get("steps_lost", 0))
-
-
-def _bound(incident: Mapping[str, Any]) -> str:
-    return (
-        "at most "
-        if incident.get("steps_lost") and loss_is_upper_bound(incident.get("evidence") or {})
-        else ""
-    )
-
-
-def format_incident(incident: Mapping[str, Any], redact: Callable[[str], str] = str) -> str:
-    """Describe an incident in full, as plain text with visible control characters.
-
-    `redact` sees each line before it is escaped, because escaping would disguise a secret with a line break.
+    Args:
+        redact: Sees each line before it is escaped, because escaping would disguise a secret with a line break.
+        is_verbose: Whether to add how the recovery was planned and checked, and each rank's timeline.
     """
-    lines = [f"incident {incident['number']}: {incident.get('reason', '')}", ""]
+    lines = [f"incident {incident['number']}: {incident_title(incident)}", ""]
     evidence = incident.get("evidence") or {}
     facts = {
         "when": _clock(incident),
-        "cause": "planned migration" if _is_migration(incident) else incident.get("cause"),
-        "victims": "; ".join(
+        "failed": "; ".join(
             f"rank {victim['rank']} (worker {victim['worker']} on {victim['node']})"
-            + (f": {victim['reason']}" if victim["reason"] != incident.get("reason") else "")
+            + (f": {plain_reason(victim['reason'])}" if victim["reason"] != incident.get("reason") else "")
             for victim in incident.get("victims", ())
         ),
-        "blame": _blame(incident),
-        "decision": _decision(incident),
-        "not done": _skipped_action(incident),
-        "plan": _recovery_plan(incident),
-        "outcome": _outcome(incident),
+        "blame": _blame(incident) if is_verbose else blame_finding(incident),
+        "not done": skipped_action(incident),
+        "outcome": describe_resolution(incident) if skipped_action(incident) else format_outcome(incident),
         "because": evidence.get(RECOVERY_FAILED),
         "inexact": incident.get("inexact_reason"),
-        "unverified": _unverified_reason(incident) or "",
-        "compared": describe_comparison(incident["comparison"]) if "comparison" in incident else "",
-        "assumed": _assumed_constant(incident),
+        "unverified": _unverified_reason(incident),
         "inputs": "; ".join(incident.get("changed_inputs", ())),
         "restarted": _restarted_in_place(incident),
-        "restore": "; ".join(one["reason"] for one in evidence.get(RESTORE_FAILURES, ())),
-        "steps lost": f"{_bound(incident)}{_steps_lost(incident)}",
-        "recomputed": incident.get("steps_recomputed", 0),
+        "restore": "; ".join(failure["reason"] for failure in evidence.get(RESTORE_FAILURES, ())),
         "copied": _copied(incident),
         "to do": _suggested_action(incident),
     }
+    if is_verbose:
+        facts |= {
+            "cause": "planned migration" if _is_migration(incident) else incident.get("cause"),
+            "reason": incident.get("reason"),
+            "decision": _decision(incident),
+            "plan": _recovery_plan(incident),
+            "compared": describe_comparison(incident["comparison"]) if "comparison" in incident else "",
+            "assumed": _assumed_constant(incident),
+        }
     lines += [f"  {name:<11} {value}" for name, value in facts.items() if value not in (None, "")]
     lines += _migrations(evidence.get("moves") or (), incident)
     lines += timeline(incident)
+    if is_verbose:
+        lines += _members(incident)
     lines += _rank_states(incident)
     lines += _files(incident)
     lines += _observations({worker: facts for worker, facts in evidence.items() if worker.isdigit()})
@@ -138,7 +115,7 @@ def format_incident(incident: Mapping[str, Any], redact: Callable[[str], str] = 
 
 
 def timeline(incident: Mapping[str, Any]) -> list[str]:
-    """Draw each phase between the first sign of failure and resumption, followed by the slowest ranks."""
+    """Draw each phase between the first sign of failure and resumption."""
     phases = labeled_phases(incident)
     whole = sum(value for _, value in phases)
     head = f"  {'phase':<11} {'seconds':>10}"
@@ -150,7 +127,7 @@ def timeline(incident: Mapping[str, Any]) -> list[str]:
         lines.append(f"  {name:<13}{value:>9.4f}  {_bar(at, value, whole)}".rstrip())
         at += value
     lines.append(f"  {'total':<11} {_seconds(incident.get('total_s')):>10}")
-    return lines + _members(incident, whole)
+    return lines
 
 
 def _bar(start: float, length: float, whole: float, fill: str = "█") -> str:
@@ -162,7 +139,9 @@ def _bar(start: float, length: float, whole: float, fill: str = "█") -> str:
     return " " * first + (fill * (last - first) or "▏")
 
 
-def _members(incident: Mapping[str, Any], whole: float) -> list[str]:
+def _members(incident: Mapping[str, Any]) -> list[str]:
+    """Draw the phases of the slowest ranks, on the axis of `timeline`."""
+    whole = sum(value for _, value in labeled_phases(incident))
     members: Sequence[Mapping[str, Any]] = incident.get("members") or []
     if not members or not whole:
         return []
@@ -240,14 +219,13 @@ def _rank_states(incident: Mapping[str, Any]) -> list[str]:
     states: Sequence[Mapping[str, Any]] = (incident.get("gathered") or {}).get("stands") or []
     if not states:
         return []
-    generation = (incident.get("gathered") or {}).get("generation")
     # An agent may have been queried before it saw its worker exit.
     ends = {
         victim["worker"]: describe_status(victim["status"])
         for victim in incident.get("victims", ())
         if victim.get("status") is not None
     }
-    lines = ["", f"  rank states at the end of generation {generation}"]
+    lines = ["", "  what each rank was doing"]
     for state in states[:MAX_RANK_STATES]:
         doing = f"step {state['step']}, phase {str(state['phase']).lower()}"
         if not state["alive"]:
@@ -306,9 +284,14 @@ def _files(incident: Mapping[str, Any]) -> list[str]:
 # ---- summary fields -----------------------------------------------------------------------------
 
 
-def _skipped_action(incident: Mapping[str, Any]) -> str:
-    """Return the action that observe mode decided on but did not take."""
-    return str((incident.get("would") or {}).get("text", ""))
+def blame_finding(incident: Mapping[str, Any]) -> str:
+    """Describe which rank the others waited for, unless that only repeats which ranks have failed."""
+    text = _blame(incident)
+    blame = incident.get("blame") or {}
+    # For a suspect, the collective that it has missed is the evidence.
+    failed = {victim["rank"] for victim in incident.get("victims", ()) if victim.get("cause") != "suspicion"}
+    names_failed = blame.get("kind") in ("failure", "outsider") and failed.issuperset(blame.get("ranks", ()))
+    return "" if failed and names_failed and BEFORE_FAILURE not in text else text
 
 
 def _blame(incident: Mapping[str, Any]) -> str:
@@ -327,34 +310,6 @@ def _decision(incident: Mapping[str, Any]) -> str:
         or "the same workers"
     )
     return f"generation {generations[-1]}: {who}"
-
-
-def _outcome(incident: Mapping[str, Any]) -> str:
-    if incident["state"] == "open":
-        return "open"
-    words = {
-        "rebuilt": "rebuilt from mirrors"
-        if incident.get("rebuilt_from_mirrors")
-        else "restored from live copies",
-        "same_map": "resumed with the same workers",
-        "restarted_in_setup": "restarted the script (failure during setup)",
-        "rollback": "rolled back",
-        "degraded": "restarted on fewer nodes",
-        "grown": "restarted on more nodes",
-        "unresolved": "not resolved",
-        "observed": "observed only",
-        "after_training": "not recovered: all steps had finished",
-        "unprotected": f"not recovered: {'the recovery failed' if _recovery_failed(incident) else 'protection was off'}",
-    }
-    outcome = words.get(str(incident.get("resolution")), str(incident.get("resolution") or "closed"))
-    if "unverified" in incident:
-        return f"{outcome}, unverified" if _unverified_reason(incident) else outcome
-    return f"{outcome}, not bit for bit" if resumed_inexactly(incident) else outcome
-
-
-def _recovery_failed(incident: Mapping[str, Any]) -> bool:
-    """Return whether the job was protected until a failure that ended it."""
-    return incident.get("resolution") == "unprotected" and RECOVERY_FAILED in (incident.get("evidence") or {})
 
 
 def _unverified_reason(incident: Mapping[str, Any]) -> str | None:
@@ -377,7 +332,7 @@ def _suggested_action(incident: Mapping[str, Any]) -> str:
     """Return the suggested action for the on-call engineer. The runbook has the details."""
     if incident["state"] == "open":
         return 'check again in a minute; if it is still open, see docs/operations.md, "Alert: incident open"'
-    if _recovery_failed(incident):
+    if has_recovery_failed(incident):
         return 'fix the cause under "because", then restart the job'
     if incident.get("cause") == "rehearsal" and incident.get("resolution") == "rebuilt":
         return 'docs/operations.md, "Alert: inexact"' if resumed_inexactly(incident) else "none"

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from keepstep.client.queues import ENDED, REQUEUED
-from keepstep.client.views.incident import format_outcome
+from keepstep.client.views.incident import blame_finding
 from keepstep.client.views.node_pool import node_request_lines, restricted_node_lines
 from keepstep.core.directories import problem_line
 from keepstep.core.job.rereading import describe_needed, describe_progress
@@ -20,7 +20,8 @@ from keepstep.core.origin import (
     JobOrigin,
     slurm_resume_advice,
 )
-from keepstep.core.overhead import format_overhead, with_added_time
+from keepstep.core.overhead import format_overhead, shown_advice, with_added_time
+from keepstep.core.state.incident_text import format_outcome, incident_title
 from keepstep.core.state.protection.rehearsal import RehearsalStage, describe_rehearsal
 from keepstep.core.state.scheduling.spares import UNAVAILABLE
 from keepstep.core.text import counted, name_ranks, span
@@ -84,13 +85,19 @@ def overhead_lines(overhead: Mapping[str, Any] | None) -> list[str]:
     """Describe what Keepstep adds to a step, with advice if that is much. Empty if no step was measured."""
     if overhead is None:
         return []
+    advice = [shown_advice(overhead["advice"])] if overhead["advice"] else []
+    return [overhead_line(overhead), *advice]
+
+
+def overhead_line(overhead: Mapping[str, Any]) -> str:
+    """Describe what Keepstep adds to a step, and for what."""
     added = format_overhead(with_added_time(overhead)["added"])
     step_s = overhead["step_s"]
     plain_s = step_s * (1 - overhead["share"])
     line = f"overhead: {added}, a step takes {_step_time(step_s)} instead of about {_step_time(plain_s)}"
     if causes := overhead_causes(overhead):
         line += f" ({causes})"
-    return [line, overhead["advice"]] if overhead["advice"] else [line]
+    return line
 
 
 def _step_time(step_s: float) -> str:
@@ -128,8 +135,9 @@ def rank_table(status: Mapping[str, Any]) -> RenderableType:
 
     from keepstep.client.views.console import Table, Text
 
-    fields = {name: status[name] for name in ("step", "generation") if status[name] is not None}
-    words = [status["job"], shown_state(status), *(f"{name} {value}" for name, value in fields.items())]
+    words = [status["job"], shown_state(status)]
+    if status["step"] is not None:
+        words.append(f"step {status['step']}")
     if sizes := status.get("size_range"):
         words.append(f"world size {status['world_size']} (range {sizes[0]} to {sizes[1]})")
     title = Text("  ".join(words), style="bold")
@@ -193,6 +201,12 @@ def starting_line(status: Mapping[str, Any]) -> str:
     return "starting: waiting for the script to call init_process_group or keepstep.init()"
 
 
+def is_protected(status: Mapping[str, Any]) -> bool:
+    """Return whether the job is training, and `keepstep status` says "protection on"."""
+    is_known = status["state"] == "running" and bool(status.get("protection"))
+    return is_known and not protection_line(status) and not starting_line(status)
+
+
 def mode_line(status: Mapping[str, Any]) -> str:
     """Name the mode once the script has chosen it, and say whether a recovery is verified to be exact."""
     mode, verification = status.get("protection_mode"), status.get("verification")
@@ -200,7 +214,8 @@ def mode_line(status: Mapping[str, Any]) -> str:
         return f"{mode} mode" if mode else ""
     if not verification["verified"]:
         return f"{mode} mode, unverified: {verification['reason']}"
-    return f"{mode} mode, verified: the census and {counted(verification['drills_passed'], 'drill')} passed"
+    tests = counted(verification["drills_passed"], "test")
+    return f"{mode} mode, verified: recoveries were exact in {tests} on a spare"
 
 
 def _rehearsal_lines(status: Mapping[str, Any], flags: str) -> list[str]:
@@ -536,15 +551,15 @@ def incident_lines(
     now_s = time.time() if now_s is None else now_s
     age = span(now_s - incident["time_s"]) if "time_s" in incident else ""
     when = "" if not age else f", open for {age}" if incident["state"] == "open" else f", {age} ago"
-    lines = [f"incident {incident['number']}{when}: {incident.get('reason', '')}"]
+    lines = [f"incident {incident['number']}{when}: {incident_title(incident)}"]
     if incident["state"] == "open":
         fields = "  ".join(f"{name} {spent_s:.3f} s" for name, spent_s in labeled_phases(incident) if spent_s)
         lines += [f"  so far: {fields}"] if fields else []
     else:
         lines.append(f"  {format_outcome(incident)}")
     blame = incident.get("blame") or {}
-    if blame.get("kind", "nobody") != "nobody":
-        lines.append(f"  {blame['text']}")
+    if blame.get("kind", "nobody") != "nobody" and (finding := blame_finding(incident)):
+        lines.append(f"  {finding}")
     lines.append(f"  more: keepstep incidents show {incident['number']}{flags}")
     return lines
 

@@ -13,6 +13,7 @@ from keepstep.core.detection.hangs import STOPPED
 
 # A rank that died after waiting this long may have been killed by a collective timeout.
 SUSPICIOUS_WAIT_S = 5.0
+BEFORE_FAILURE = "; before that, "  # joins a failure and an earlier wait in a finding's text
 _FAILURES = {
     "death": "died",
     "hardware": "failed with a hardware error",
@@ -46,7 +47,7 @@ def assign_blame(views: Sequence[RankView], victims: Mapping[int, str]) -> Desyn
     if finding.kind == "mismatch" or (waited_long and finding.kind != "nobody"):
         kind = "failure" if finding.kind == "outsider" else finding.kind
         return DesyncFinding(
-            kind=kind, text=f"{text}; before that, {finding.text}", ranks=ranks, at=finding.at
+            kind=kind, text=f"{text}{BEFORE_FAILURE}{finding.text}", ranks=ranks, at=finding.at
         )
     at = {view.rank: view.at for view in views if view.rank in failed and view.at}
     return DesyncFinding(kind="failure", text=text, ranks=ranks, at=at)

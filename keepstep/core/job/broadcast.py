@@ -23,8 +23,10 @@ INTERVAL_S = 0.1
 SWEEP_INTERVAL_S = 1.0
 
 
-def start_generation(state: JobState, generation: Generation, reason: str, now_s: float) -> None:
-    """Place a new generation's store, persist the generation, then announce it."""
+def start_generation(
+    state: JobState, generation: Generation, reason: str, now_s: float, *, brief: str = ""
+) -> None:
+    """Place a new generation's store, persist the generation, then announce it. See `Log` for `brief`."""
     generation = replace(generation, store=placement.store_node(state, generation))
     before = state.newest
     body = {**generation_to_body(generation), "reason": reason, "published": state.progress.published}
@@ -42,7 +44,7 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
         state.incident.decide(generation, replacements, now_s)
         state.persist("incident_phase", state.incident.body())
     logged = reason if state.incident is None else state.incident.without_causes(reason)
-    state.log(f"generation {generation.number}: {logged}" if generation.number else logged)
+    state.log(f"generation {generation.number}: {logged}" if generation.number else logged, brief=brief)
     update_mirrors(state, now_s)
     announce(state, reason)
     for line in placement.colocation_warnings(state, [*replacements] if not generation.fresh else ()):

@@ -75,9 +75,11 @@ from keepstep.core.ranks import changed_ranks
 from keepstep.core.state.checkpoints import LastSave
 from keepstep.core.state.generations import replacement_generation, vacant_ranks
 from keepstep.core.state.incident import WARM_UP
+from keepstep.core.state.incident_text import plain_reason
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import WorkerStage
+from keepstep.core.text import counted
 from keepstep.core.types import Generation
 from keepstep.exit_codes import EXIT_TEMPFAIL, EXIT_UNPROTECTED, EXIT_USAGE
 
@@ -271,12 +273,14 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
     generation = replacement_generation(newest, gone, chosen, tuple(state.moves.retired))
     if state.transparent and vacant and state.incident is not None:
         state.incident.evidence[WARM_UP] = True
-    start_generation(state, generation, _explain(state, newest, generation), now_s)
+    brief = _describe_takeover(state, newest, generation)
+    start_generation(state, generation, _explain(state, newest, generation), now_s, brief=brief)
     for number in colocated:
         state.kill(number, f"all ranks of {state.members.workers[number].node} were moved together")
     if state.transparent and vacant:
         state.log(
-            f"warming up for {_name_ranks(vacant)}, by running the script's setup; the other ranks wait"
+            f"warming up for {_name_ranks(vacant)}, by running the script's setup; the other ranks wait",
+            brief="",
         )
 
 
@@ -419,6 +423,19 @@ def _explain(state: JobState, before: Generation, after: Generation) -> str:
     return "; ".join(parts) or "a migration source was lost; the ranks keep their workers"
 
 
+def _describe_takeover(state: JobState, before: Generation, after: Generation) -> str:
+    """Say on the console which ranks go to spares. Those that restart in place have had their own line."""
+    changed = changed_ranks(before.ranks, after.ranks)
+    ranks = [rank for rank in changed if before.ranks[rank] not in state.recovery.in_place]
+    if not ranks:
+        return ""
+    text = f"{'spares take' if ranks[1:] else 'a spare takes'} over {_name_ranks(ranks)}"
+    nodes = {state.members.workers[after.ranks[rank]].node for rank in ranks}
+    if len(state.members.slots) > 1:
+        text += f" on {counted(len(nodes), 'node') if len(nodes) > 1 else nodes.pop()}"
+    return f"{text}; the other ranks wait while the script's setup runs" if state.transparent else text
+
+
 def _handle_early_exits(state: JobState, left: Sequence[int], gone: Sequence[int], now_s: float) -> None:
     """Handle workers that exited with status 0. The script chose to stop, so they are not replaced."""
     names = ", ".join(state.name(number) for number in left)
@@ -516,7 +533,8 @@ def _handle_failure_report(state: JobState, now_s: float) -> None:
             _restart_after_saving(state, reason, "the same error has ended two generations", now_s)
     elif may_reconnect(state):
         generation = replacement_generation(newest, (), (), tuple(state.moves.retired))
-        start_generation(state, generation, f"{reason}; reconnecting the same workers", now_s)
+        reason = f"{reason}; reconnecting the same workers"
+        start_generation(state, generation, reason, now_s, brief=plain_reason(reason))
     elif not restart_in_place(state, failure_report.worker, now_s):
         why = f"{state.failed_generations.count - 1} consecutive generations failed to resume training"
         _restart_after_saving(state, reason, why, now_s)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from typing import Any
 
 from keepstep.core.events import FailureReported, NodeRecoveryPlanned, NodeResumed
 from keepstep.core.job.failures.worker_loss import report_wait_s
@@ -12,6 +13,7 @@ from keepstep.core.job.startup import restart_all_ranks
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.repeated_step import describe_comparison
 from keepstep.core.state.incident import Incident, loss_is_upper_bound
+from keepstep.core.state.incident_text import format_outcome, why_not_exact
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.recovery import FailureReport
 
@@ -181,15 +183,21 @@ def _finish_recovery(state: JobState, step: int, now_s: float) -> None:
         if incident.comparison["result"] == "different":
             state.log(f"incident {incident.number} is inexact: {text}", "warning")
         else:
-            state.log(f"incident {incident.number}: {text}")
+            state.log(f"incident {incident.number}: {text}", brief="")
     total_s = incident.total_s() or 0.0
     doubt = f"; unverified: {incident.unverified}" if incident.unverified and incident.bit_exact else ""
     bound = "at most " if incident.steps_lost and loss_is_upper_bound(incident.evidence) else ""
     state.log(
         f"incident {incident.number} resolved ({incident.resolution}) after {total_s:.3f} s: training "
         f"resumed at step {step}; committed steps lost {bound}{incident.steps_lost}, steps recomputed "
-        f"{incident.steps_recomputed}{doubt}"
+        f"{incident.steps_recomputed}{doubt}",
+        brief=_result_line({**incident.body(), "state": "closed"}),
     )
     retire_donors(state)
     log_replicas(state)
     refill_later(state, now_s)
+
+
+def _result_line(incident: Mapping[str, Any]) -> str:
+    line = f"incident {incident['number']}: {format_outcome(incident)}"
+    return f"{line}: {why}" if (why := why_not_exact(incident)) else line

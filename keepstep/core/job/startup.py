@@ -41,6 +41,7 @@ from keepstep.core.job.waiting import wait_for
 from keepstep.core.launch import BEFORE_INIT, MODEL_AWARE
 from keepstep.core.state.generations import fresh_generation
 from keepstep.core.state.incident import RESIZE
+from keepstep.core.state.incident_text import plain_reason
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import Worker, WorkerStage
@@ -73,7 +74,8 @@ def restart_all_ranks(
     state.members.launch.restart_count += 1
     body = {"reason": reason, "resolution": resolution, "at_s": now_s, "counted": state.restarts.counted}
     state.persist("note", {"about": "restart", **body})
-    state.log(f"{state.incident.without_causes(reason)}: restarting all ranks from {origin}", "warning")
+    text = f"{state.incident.without_causes(reason)}: restarting all ranks from {origin}"
+    state.log(text, "warning", brief=plain_reason(text))
     discard_ranks(state, reason)
 
 

@@ -468,8 +468,8 @@ class JobState:
 
     # ---- operations ------------------------------------------------------------------------------
 
-    def log(self, text: str, level: str = "info") -> None:
-        self.actions.append(Log(text=text, level=level))
+    def log(self, text: str, level: str = "info", *, brief: str | None = None) -> None:
+        self.actions.append(Log(text=text, level=level, brief=brief))
 
     def persist(self, kind: str, body: Mapping[str, Any]) -> None:
         self.actions.append(Persist(kind=kind, body=body))

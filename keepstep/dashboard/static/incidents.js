@@ -6,12 +6,12 @@ import { badge, counted } from "./format.js";
 const PAGE = 5;
 
 /** `view` holds `oldestIncident`, the number down to which the list has been expanded, and `change`. */
-export function incidents(status, figures, view) {
+export function incidents({ status, incident_title }, figures, view) {
   const cards = [...(figures?.incidents ?? [])];
   // The status knows of a new incident first. Its timeline follows with the figures.
   const latest = status.incident;
   if (latest && !cards.some((card) => card.number === latest.number)) {
-    cards.unshift({ number: latest.number, reason: latest.reason, open: latest.state === "open", phases: [] });
+    cards.unshift({ number: latest.number, reason: incident_title, open: latest.state === "open", phases: [] });
   }
   const shown = cards.filter((card, index) => index < PAGE || card.number >= view.oldestIncident);
   const next = cards.slice(shown.length, shown.length + 4 * PAGE);

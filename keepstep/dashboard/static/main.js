@@ -110,7 +110,7 @@ function drawJob() {
   render(byId("protection"), protectionBanner(state.value, connection()));
   render(byId("figures"), headlineFigures(status, figures.value, problem(figures)));
   render(byId("nodes"), nodes(state.value, health.value, problem(health), view, actions));
-  render(byId("incidents"), incidents(status, figures.value, view));
+  render(byId("incidents"), incidents(state.value, figures.value, view));
 }
 
 function drawCharts() {

@@ -36,7 +36,7 @@ export function connectionBanner(state, connection, error) {
   return connection === "down" && !state.status.outcome && banner("bad", "!", "The controller does not answer, reconnecting", state.notices);
 }
 
-export function protectionBanner({ protection, status, notices }, connection) {
+export function protectionBanner({ protection, status, notices, incident_title }, connection) {
   if (connection === "offline") return banner("", "?", "Protection unknown", []);
   const ended = status.exit_code === 0 ? ["good", "✓"] : OUTCOMES[status.outcome] ?? ["bad", "✕"];
   const [tone, symbol] = PROTECTION[protection.level] ?? ended;
@@ -44,7 +44,7 @@ export function protectionBanner({ protection, status, notices }, connection) {
   const open = connection === "live" && status.incident?.state === "open" && status.incident;
   return [
     banner(tone, symbol, protection.headline, [...lines]),
-    open && banner("warn", "!", h("a", { href: `#incident-${open.number}` }, `Incident ${open.number} is open`), [open.reason]),
+    open && banner("warn", "!", h("a", { href: `#incident-${open.number}` }, `Incident ${open.number} is open`), [incident_title]),
   ];
 }
 

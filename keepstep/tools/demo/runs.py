@@ -9,16 +9,19 @@ from __future__ import annotations
 
 import importlib.metadata
 import importlib.util
+import os
 import random
 import re
 import subprocess
 import sys
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import keepstep
+from keepstep.client.job import status_of
 from keepstep.client.step_reports import (
     RunComparison,
     RunReports,
@@ -28,8 +31,10 @@ from keepstep.client.step_reports import (
     recomputation,
 )
 from keepstep.client.views.console import Console
+from keepstep.core.state.incident_text import exactness
 from keepstep.errors import UsageError
 from keepstep.ledger.incidents import PHASES
+from keepstep.ledger.rundir import RunDirectory
 from keepstep.tools.demo.charts import IncidentMark, draw_comparison
 from keepstep.tools.demo.view import DemoView
 from keepstep.tools.local_job import JobFailed, LaunchedJob, SentSignal, stoppable
@@ -40,9 +45,14 @@ LIMIT_S = 1800.0
 STALL_TIMEOUT_S = 150.0  # allows for slow machines; a job without output for this long is stuck
 MIN_STEPS = 20
 LAUNCHER_PREFIX = "keepstep: "  # prefix of the launcher's own lines
-PROGRESS = re.compile(r"keepstep: \w+: (step \d|waiting for)")  # skipped; see status.progress_line
+# The demo shows the progress (see status.progress_line) and explains the overhead itself.
+SKIPPED = re.compile(r"keepstep: (\w+: (step \d|waiting for)|overhead: |warning: Keepstep adds )")
+# It is that of the job's ledger, so it differs between runs whose training is identical.
+HISTORY_CHECKSUM = re.compile(r"; history checksum .*")
 PRINTED_LOSS = re.compile(rb"rank (\d+) step (\d+) loss (\S+)\n")  # see examples/transparent/gpt.py
 STATUS_INTERVAL_S = 0.5
+# The drills must pass before the kill. With more than two CPUs, unpaused steps could finish before them.
+PAUSE_S = 0.2
 # Runs in its own process, because it reads the interpreter's memory.
 SELF_TEST = "import sys; from keepstep.transparent.process import cpython; sys.exit(cpython.why_frames_cannot_be_copied())"
 
@@ -57,6 +67,7 @@ class DemoScript:
     parallelism: str
     preload: str  # otherwise each worker imports these modules
     ready_spare: str  # the state of a spare that has finished starting
+    has_drills: bool
 
 
 TRANSPARENT = DemoScript(
@@ -66,6 +77,7 @@ TRANSPARENT = DemoScript(
     parallelism="DDP",
     preload="torch,torch._dynamo",
     ready_spare="warm",
+    has_drills=True,
 )
 MODEL_AWARE = DemoScript(
     mode="model-aware",
@@ -74,6 +86,7 @@ MODEL_AWARE = DemoScript(
     parallelism="HSDP 2×2",
     preload="torch,torch.distributed.fsdp",
     ready_spare="hot",
+    has_drills=False,
 )
 
 
@@ -141,6 +154,8 @@ class DemoOutcome:
     recomputed_steps: int
     kill_to_next_new_step_s: float | None
     phases_s: dict[str, float]
+    exactness: str | None = None  # as the job itself has labelled the recovery
+    overhead: Mapping[str, Any] | None = None  # as in the status of the job that lost a rank
 
     @property
     def identical(self) -> bool:
@@ -166,7 +181,11 @@ def run_demo(
         faulted, sent, incident = run_with_fault(console, script, plan, folder / "struck")
         baseline = run_baseline(console, script, plan, folder / "undisturbed")
 
-    outcome = evaluate(baseline, faulted, sent, incident)
+    outcome = replace(
+        evaluate(baseline, faulted, sent, incident),
+        exactness=exactness(incident),
+        overhead=status_of(RunDirectory(folder / "struck")).get("overhead"),
+    )
     if not importlib.util.find_spec("matplotlib"):
         return outcome, None
     chart = folder / "loss.png"
@@ -238,6 +257,8 @@ def run_with_fault(
 ) -> tuple[RunReports, SentSignal, dict[str, Any]]:
     """Run the job that loses a rank. Return its reports, the injected signal and the incident."""
     flags = f"--nproc-per-node {RANKS} --spares {SPARES} --preload {script.preload}"
+    if script.has_drills and len(os.sched_getaffinity(0)) > 2:
+        script = replace(script, arguments=(*script.arguments, "--pause", str(PAUSE_S)))
     title = " ".join(["keepstep run", flags, f"examples/{script.example}", *script.arguments])
     with (
         launch(script, plan, run_dir, spares=SPARES) as job,
@@ -291,6 +312,7 @@ class JobWatcher:
         self._job = job
         self._view = view
         self._spares: dict[int, str] = {}
+        self._is_verified = False
         self._printed_losses: dict[tuple[int, int], float] = {}  # by rank and step
         self._log_offsets: dict[Path, int] = {}
         self._status_s = 0.0
@@ -307,8 +329,8 @@ class JobWatcher:
                 f"no step or output from the job for {STALL_TIMEOUT_S:.0f} s; its last lines:\n{last}"
             )
         for text in output:
-            if text.startswith(LAUNCHER_PREFIX) and not PROGRESS.match(text):
-                self._view.note(text.removeprefix(LAUNCHER_PREFIX))
+            if text.startswith(LAUNCHER_PREFIX) and not SKIPPED.match(text):
+                self._view.note(HISTORY_CHECKSUM.sub("", text.removeprefix(LAUNCHER_PREFIX)))
         if reported:
             self._read_printed_losses()
         self._view.reported([self._with_printed_loss(line) for line in reported])
@@ -316,6 +338,8 @@ class JobWatcher:
             self._status_s = time.monotonic()
             self._spares = self._job.spares()
             self._view.spares(self._spares)
+            verification = self._job.status().get("verification")  # model-aware mode has none
+            self._is_verified = verification is None or verification["verified"]
         return True
 
     def reports(self) -> RunReports:
@@ -358,11 +382,15 @@ class JobWatcher:
         return line if loss is None else replace(line, values={"loss": loss})
 
     def due(self, plan: DemoFault, ready_spare: str) -> bool:
-        """Return whether the planned step is reached and the spare is ready. Late in the run, any will do."""
+        """Return whether the planned step is reached, the spare is ready and recoveries are verified.
+
+        Late in the run, the first of these is enough.
+        """
         newest = self._job.newest(plan.rank)
         if newest is None or newest.step < plan.step - 1:
             return False
-        return newest.step >= int(0.8 * plan.steps) or ready_spare in self._spares.values()
+        is_ready = self._is_verified and ready_spare in self._spares.values()
+        return is_ready or newest.step >= int(0.8 * plan.steps)
 
 
 def only_incident(job: LaunchedJob) -> dict[str, Any]:

@@ -59,7 +59,7 @@ class DemoView:
         if self._console.is_terminal:
             self._live.start()
         else:
-            self._console.print(self._title)
+            self._console.print(self._title, soft_wrap=True)
         return self
 
     def __exit__(

@@ -14,7 +14,7 @@ _TIMEOUT_S = 10.0
 
 
 def integration_checks() -> Iterator[Check]:
-    """Yield one line for each installed library, and one for all the others."""
+    """Yield one line for each installed library, and one that counts the others."""
     try:
         output = subprocess.run(_COMMAND, capture_output=True, check=True, timeout=_TIMEOUT_S).stdout
         rows = sorted(json.loads(output.splitlines()[-1]), key=lambda row: row["name"].lower())
@@ -25,7 +25,7 @@ def integration_checks() -> Iterator[Check]:
     for row in rows:
         tested = f"tested: {', '.join(row['tested']) or 'none'}"
         if row["installed"] is None:
-            absent.append(f"{row['name']} ({tested})")
+            absent.append(row["name"])
         elif row["is_tested"]:
             yield Check("integration", "ok", f"{row['name']} {row['installed']} is tested")
         else:  # most environments have some, so this is no warning
@@ -33,4 +33,4 @@ def integration_checks() -> Iterator[Check]:
                 "integration", "ok", f"{row['name']} {row['installed']} is checked on import ({tested})"
             )
     if absent:
-        yield Check("integrations", "ok", f"not installed: {', '.join(absent)}")
+        yield Check("integrations", "ok", f"{len(absent)} other supported libraries are not installed")

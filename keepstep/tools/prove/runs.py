@@ -49,7 +49,9 @@ BASELINE_RUNS = ("undisturbed-1", "undisturbed-2")
 TORCHRUN_RUN = "torchrun"
 FAULT_RUN = "with-faults"
 RUNS = (*BASELINE_RUNS, TORCHRUN_RUN, FAULT_RUN)
-SHOWN_LINE = re.compile(r"keepstep: (generation |incident |error: |warning: |.*: all ranks start at )")
+SHOWN_LINE = re.compile(
+    r"keepstep: (a spare takes |spares take |generation |incident |error: |warning: |.*: all ranks start at )"
+)
 # The workers' output is not shown, and the proof itself explains a fault that was not injected.
 HIDDEN_TEXTS = (REPEATED, "warning: KEEPSTEP_FAULTS ")
 NOT_INJECTED = "Inconclusive: a fault was not injected."

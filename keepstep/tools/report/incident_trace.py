@@ -15,8 +15,9 @@ from pathlib import Path
 from statistics import median_high
 from typing import Any
 
-from keepstep.client.views.incident import format_outcome, member_parts
+from keepstep.client.views.incident import member_parts
 from keepstep.core.state.incident import announced_after_s
+from keepstep.core.state.incident_text import format_outcome
 from keepstep.core.text import size
 from keepstep.errors import UsageError
 

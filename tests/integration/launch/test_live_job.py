@@ -77,7 +77,7 @@ def assert_watch_redraws(job: FakeWorkerJob) -> None:
     def step_advanced() -> bool:
         nonlocal drawn
         drawn += os.read(leader, 4096)  # raises if the watcher has exited
-        steps = set(re.findall(rb"running  step (\d+)  generation 0", drawn))
+        steps = set(re.findall(rb"running  step (\d+)", drawn))
         return len(steps) > 1 and drawn.count(b"training") >= 4  # a read can end between title and rows
 
     try:

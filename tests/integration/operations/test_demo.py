@@ -30,6 +30,7 @@ def test_demo_kills_a_rank_and_loses_no_steps(tmp_path: Path) -> None:
     demo = [sys.executable, "-m", "keepstep", "demo", "--steps", FEW_STEPS, "--mode", "model-aware"]
     done = subprocess.run(
         [*demo, "--json", str(result), "--out", str(tmp_path / "demos")],
+        env={**os.environ, "KEEPSTEP_VERBOSE": "0"},
         capture_output=True,
         text=True,
         timeout=LIMIT_S,
@@ -50,6 +51,8 @@ def test_demo_kills_a_rank_and_loses_no_steps(tmp_path: Path) -> None:
     assert chart.read_bytes().startswith(PNG) and chart.stat().st_size > 10_000
     for part in ("SIGKILL sent to rank", "recovery phases", "Identical", f"chart: {chart}"):
         assert part in done.stdout.replace("\n", ""), done.stdout
+    assert "recomputed, exact\n" in done.stdout and "On GPUs with steps of 1 s" in done.stdout, done.stdout
+    assert "checksum" not in done.stdout and "generation" not in done.stdout, done.stdout
 
 
 @pytest.mark.integration

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.cli.main import run
-from keepstep.client.views.incident import format_incident
+from keepstep.client.views.incident import blame_finding, format_incident
 from keepstep.core.actions import Persist
 from keepstep.core.events import (
     AgentJoined,
@@ -78,12 +78,12 @@ def test_incident_list_shows_duration_and_lost_steps(
 ) -> None:
     assert run(["incidents", "--run", str(run_dir)]) == 0
     output = capsys.readouterr().out
-    assert "rank 1: worker 1 was killed by SIGKILL" in output
-    assert "restored from live copies: 2.250 s, 0 steps lost, 1 recomputed" in output
+    assert "rank 1 was killed by SIGKILL at step 9\n" in output
+    assert "restored from live copies in 2.25 s: 0 steps lost, 1 recomputed, exact" in output
 
 
 def test_incident_details_include_timeline_bars(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["incidents", "show", "1", "--run", str(run_dir)]) == 0
+    assert run(["incidents", "show", "1", "--verbose", "--run", str(run_dir)]) == 0
     lines = capsys.readouterr().out.splitlines()
     bars = {line.split()[0]: line for line in lines if "█" in line}
     assert "0.2500" in bars["detect"] and "0.1250" in bars["connect"] and "0.0625" in bars["vote"]
@@ -91,6 +91,32 @@ def test_incident_details_include_timeline_bars(run_dir: Path, capsys: pytest.Ca
     text = "\n".join(lines)
     assert "decision    generation 1: rank 1 to worker 2" in text
     assert "no rank committed step 10" in text and "total" in text and "2.250 s" in text
+
+
+def test_incident_details_need_no_design_terms(
+    run_dir: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("KEEPSTEP_VERBOSE")
+    assert run(["incidents", "show", "1", "--run", str(run_dir)]) == 0
+    text = capsys.readouterr().out
+    assert "outcome     restored from live copies in 2.25 s: 0 steps lost, 1 recomputed, exact\n" in text
+    assert not re.findall("generation|committed|death|decision|plan", text)
+
+
+@pytest.mark.parametrize(
+    ("cause", "kind", "text", "is_shown"),
+    [
+        ("death", "failure", "rank 1 died", False),
+        ("death", "outsider", "rank 1 had not entered all_reduce #4; its process had died", False),
+        ("death", "failure", "rank 1 died; before that, rank 0 had not entered all_reduce #4", True),
+        ("suspicion", "outsider", "rank 1 had not entered all_reduce #4", True),
+    ],
+)
+def test_blame_is_shown_unless_it_repeats_the_failure(
+    cause: str, kind: str, text: str, is_shown: bool
+) -> None:
+    incident = {"victims": [{"rank": 1, "cause": cause}], "blame": {"kind": kind, "ranks": [1], "text": text}}
+    assert blame_finding(incident) == (text if is_shown else "")
 
 
 def test_model_building_is_not_drawn_as_connecting() -> None:
@@ -122,7 +148,7 @@ def test_planned_migration_is_not_shown_as_a_failure() -> None:
     assert "    rank 1: worker 1 -> 3: hot" in text and "10 B pre-copied in 0.100 s" in text
     [source] = [line for line in text.splitlines() if line.startswith("  worker 1 ")]
     assert "left" in source
-    for wrong in ("{", "?", "SIGKILL", "victims", "blame", "before the decision"):
+    for wrong in ("{", "?", "SIGKILL", "failed", "blame", "before the decision"):
         assert wrong not in text, text
 
 

@@ -58,16 +58,17 @@ def test_node_that_has_left_stops_counting():
 @pytest.mark.parametrize(
     ("mode", "reports", "remedy"),
     [
-        ("transparent", 9 * ten_seconds(snapshot_s=0.6), "use model-aware mode"),
-        ("model-aware", 9 * ten_seconds(snapshot_s=0.6), "Register less"),
+        ("transparent", 9 * ten_seconds(snapshot_s=0.6), "No action is needed"),
+        ("model-aware", 9 * ten_seconds(snapshot_s=0.6), "register less"),
         ("model-aware", 9 * ten_seconds(snapshot_s=0.2, mirror_s=0.4), "--redundancy off"),
         ("transparent", 400 * ten_seconds(drill_s=0.6), "--drill-interval"),
-        ("transparent", 9 * ten_seconds(snapshot_s=0.2, collective_s=0.4), "fewer and larger"),
+        ("transparent", 9 * ten_seconds(snapshot_s=0.2, collective_s=0.4), "grows with their number"),
     ],
 )
 def test_advice_is_logged_once_and_stays_in_view(mode, reports, remedy):
     body, (line,) = job_after(reports, mode)
     assert "adds 6.4%" in line and remedy in line
+    assert not any(change in line.lower() for change in ("accumulate", "batches", "hsdp"))
     assert overhead_lines(body)[1:] == [line]
     stats = RunStats(status={"overhead": body}, incidents=[])
     assert headline(stats)[-1][:2] == ("overhead", "6.4%") and f"{line}." in notes(stats)

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from keepstep.client.views.incident import format_incident, format_outcome
+from keepstep.client.views.incident import format_incident
 from keepstep.core.events import Resumed
 from keepstep.core.job.batching import merge_events
 from keepstep.core.repeated_step import (
@@ -15,6 +15,7 @@ from keepstep.core.repeated_step import (
     summarize_comparisons,
 )
 from keepstep.core.state.incident import EXCEPTION, NAN, Incident, Victim
+from keepstep.core.state.incident_text import format_outcome
 from keepstep.ledger.incidents import IncidentIndex, resumed_inexactly
 from keepstep.wire import codec
 from tests.unit.core.job.protection.test_verification import closed_incident, is_resolved, verified
@@ -61,11 +62,11 @@ def test_only_a_clear_difference_counts(first, repeated, expected):
 @pytest.mark.parametrize(
     ("result", "is_exact", "counts_as_resolved", "text"),
     [
-        (None, True, True, "0 ranks compared"),
-        (EQUAL, True, True, "2 ranks compared (largest difference 0%)"),
-        (StepComparison(loss_difference=1e-4), False, True, "(largest difference 0.01%)"),
+        (None, True, True, "compared    0 ranks: none has"),
+        (EQUAL, True, True, "compared    2 ranks: batches equal on 2, losses equal on 2"),
+        (StepComparison(loss_difference=1e-4), False, True, "losses differ by up to 0.01% on 2"),
         (StepComparison(loss_difference=0.01), False, True, "so can state that was not restored"),
-        (StepComparison(batches_differ=False), True, True, "2 ranks compared (equal batches, no losses)"),
+        (StepComparison(batches_differ=False), True, True, "compared    2 ranks: batches equal on 2\n"),
         (DIFFERENT, False, False, "losses differ by up to 25% on 2"),
         (StepComparison(batches_differ=True, is_truncated=True), False, False, "2 of 2 (only the first 32"),
     ],
@@ -81,7 +82,8 @@ def test_incident_of_a_verified_job_follows_its_ranks(result, is_exact, counts_a
     job.send(codec.decode(codec.encode(merge_events("", events[:2]))))
     incident = {"state": "closed", **closed_incident(job)}
     assert (incident["bit_exact"], is_resolved(incident)) == (is_exact, counts_as_resolved)
-    assert text in format_outcome(incident) + format_incident(incident)
+    assert text in format_incident(incident)
+    assert format_outcome(incident).endswith(", exact") == is_exact
     assert len(job.persisted("incident_phase")) == written
 
 

@@ -47,7 +47,14 @@ def reports(*, kill_after: int | None = None, digest: str = "aa") -> RunReports:
 
 
 SENT = SentSignal(rank=1, worker=1, pid=4242, signal=signal.SIGKILL, at_s=4.5)
-INCIDENT = {"phases_s": {"detect": 0.001, "resume": 0.2}, "steps_lost": 0, "steps_recomputed": 1}
+INCIDENT = {
+    "state": "closed",
+    "resolution": "rebuilt",
+    "bit_exact": True,
+    "phases_s": {"detect": 0.001, "resume": 0.2},
+    "steps_lost": 0,
+    "steps_recomputed": 1,
+}
 
 
 def test_fault_plan_is_reproducible_by_seed() -> None:
@@ -84,6 +91,7 @@ def test_exit_code_is_0_only_when_equal_and_nothing_was_lost(
     )
     monkeypatch.setattr(demo, "run_baseline", lambda *_: reports())
     result = tmp_path / "result.json"
+    monkeypatch.setattr(demo, "status_of", lambda run: {"overhead": None})
     assert run_command(["demo", "--out", str(tmp_path), "--json", str(result), "--seed", "1"]) == code
     written = json.loads(result.read_text())
     assert written["identical"] is (digest == "aa")
@@ -156,6 +164,30 @@ def test_demos_in_the_same_second_get_separate_folders(tmp_path: Path) -> None:
     assert demo.new_folder(tmp_path) != demo.new_folder(tmp_path)
 
 
+@pytest.mark.parametrize(
+    ("verification", "step", "is_due"),
+    [
+        ({"verified": False}, 50, False),
+        ({"verified": True}, 50, True),
+        (None, 50, True),
+        ({"verified": False}, 80, True),
+    ],
+)
+def test_kill_waits_for_the_drills_until_late_in_the_run(
+    verification: dict[str, bool] | None, step: int, is_due: bool
+) -> None:
+    job = SimpleNamespace(
+        console_lines=list,
+        reader=SimpleNamespace(poll=list),
+        spares=lambda: {4: "warm"},
+        status=lambda: {"verification": verification},
+        newest=lambda rank: SimpleNamespace(step=step),
+    )
+    watch = demo.JobWatcher(cast(Any, job), DemoView(Console(file=io.StringIO()), "", ranks=2, steps=100))
+    watch.poll()
+    assert watch.due(demo.DemoFault(seed=0, steps=100, rank=1, step=40, fraction=0.5), "warm") == is_due
+
+
 def test_slow_job_is_tolerated_but_stalled_job_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = 0.0
     monkeypatch.setattr(demo.time, "monotonic", lambda: now_s)
@@ -164,6 +196,7 @@ def test_slow_job_is_tolerated_but_stalled_job_fails(monkeypatch: pytest.MonkeyP
         console_lines=lambda: [words.pop()] if words else [],
         reader=SimpleNamespace(poll=list),
         spares=dict,
+        status=dict,
         last_output=lambda: "the last line",
     )
     watch = demo.JobWatcher(cast(Any, job), DemoView(Console(file=io.StringIO()), "", ranks=2, steps=10))

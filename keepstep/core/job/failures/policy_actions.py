@@ -252,7 +252,16 @@ def _log_decision(state: JobState, decision: Decision, dry: bool) -> None:
     elif dry:
         state.log(f"policy (dry run): would {what}; {decision.reason}", "warning")
     elif decision.action is not PolicyAction.IGNORE:
-        state.log(f"policy: {what}; {decision.reason}", "warning")
+        state.log(f"policy: {what}; {decision.reason}", "warning", brief=_straggler_alert(decision))
+
+
+def _straggler_alert(decision: Decision) -> str | None:
+    """Word an alert about a slow rank without the policy's terms, since jobs without any policy file get it."""
+    signal = decision.signal
+    if decision.action is not PolicyAction.ALERT or signal.kind != "slow_rank" or not signal.detail:
+        return None
+    advice = f" ({decision.rule.why})" if decision.rule.why else ""
+    return f"{signal.device or 'a rank'} of {signal.node} is slow: {signal.detail}{advice}"
 
 
 def _affected_ranks(state: JobState, event: SignalSeen) -> AffectedRanks:

@@ -27,6 +27,7 @@ from keepstep.core.job.waiting import refill_later
 from keepstep.core.process_status import blame_for_exit, exit_code_of
 from keepstep.core.state.checkpoints import LastSave
 from keepstep.core.state.incident import Victim
+from keepstep.core.state.incident_text import plain_reason
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase, PendingExit
 from keepstep.core.state.membership import Worker, WorkerStage
@@ -229,7 +230,7 @@ def member_lost(
     victim = replace(victim_of(state, worker, cause, reason, lost_s), may_follow_peer=may_follow_peer)
     if decision is not None:
         victim = replace(victim, killed_by=KilledBy.POLICY, decision=decision)
-    state.log(reason, "error")
+    state.log(reason, "error", brief=plain_reason(reason))
     state.open_incident(cause, reason, now_s, first_evidence_s, victim)
     state.recovery.last_exit_code = exit_code_of(worker.status) or 1
     if state.recovery.gather_until_s is None:

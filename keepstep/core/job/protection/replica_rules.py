@@ -47,7 +47,7 @@ def log_replicas(state: JobState) -> None:
         text, level = replica_line(
             _table(state.protection.replicas, holders(state), state.mirrors.by_rank, state.config)
         )
-        state.log(text, level)
+        state.log(text, level, brief="" if level == "info" else None)
 
 
 def holders(state: JobState) -> dict[int, Holder]:

@@ -40,6 +40,7 @@ from keepstep.core.state.protection.verification import (
 
 MAX_DETAIL_CHARS = 2000
 _CONSEQUENCE = "Training continues; recoveries are unverified"
+_VERIFIED = "recoveries are verified"
 _SUGGESTION = "`keepstep rehearse` compares a repeated step at any size, and tolerates rounding noise"
 MAX_KINDS = 16  # the first drills run back to back
 UNRESTORABLE_RETRY_S = 60.0  # the least pause before a rank that could not be restored is tried again
@@ -77,7 +78,8 @@ def census_taken(state: JobState, event: CensusTaken) -> None:
         found.census_failed.pop(rank, None)
         if before != "passed" == found.census(size):
             _note(state, "census", "passed", step=event.step)
-            state.log(f"a check at step {event.step} found no state that the snapshots miss")
+            text = f"a check at step {event.step} found no state that the snapshots miss"
+            state.log(text, brief="" if state.why_unverified() else f"{_VERIFIED}: {text}")
     elif found.census_failed.get(rank) != detail:
         found.census_passed.discard(rank)
         known, found.census_failed[rank] = detail in found.census_failed.values(), detail
@@ -154,7 +156,7 @@ def long_segments_timed(state: JobState, event: LongSegmentsTimed) -> None:
     elif segments.first_segments_s.pop(rank, None) and not segments.first_segments_s:
         _note(state, "first_segment", "passed")
     if was_unverified and not state.why_unverified():
-        state.log("no long steps are left that need a drill; recoveries are verified")
+        state.log(f"no long steps are left that need a drill; {_VERIFIED}")
 
 
 def _review_segments(state: JobState, ranks: Iterable[int]) -> None:
@@ -297,7 +299,9 @@ def _cache_drill_finished(state: JobState, event: DrillFinished, detail: str, no
         _retry_later(state, detail, now_s)
         return
     if detail:
-        state.log(f"a spare filled its node's caches only for the warm-up of rank {event.rank}: {detail}")
+        state.log(
+            f"a spare filled its node's caches only for the warm-up of rank {event.rank}: {detail}", brief=""
+        )
     state.verification.running = None
     place = _record_caches(state, event.worker, event.rank)
     _note(state, "caches", "filled", drill=event.drill, rank=event.rank, **place)
@@ -362,9 +366,11 @@ def _record_result(state: JobState, event: DrillFinished, result: str, detail: s
         _note(state, "drill", "passed", **facts)
         found.segments.record_pass(found.first_rank_like(rank), event.segment_kinds)
         _review_segments(state, found.segments.reports)
-        state.log(
-            text + ("; recoveries are verified" if was_unverified and not state.why_unverified() else "")
-        )
+        if was_unverified and not state.why_unverified():
+            brief = f"{_VERIFIED} as exact: in a test, a spare repeated step {step} bit for bit"
+            state.log(f"{text}; {_VERIFIED}", brief=brief)
+        else:
+            state.log(text, brief="")
     else:
         _note(state, "drill", "failed", **facts, detail=text)
         _doubt_open_incident(state)

@@ -36,6 +36,7 @@ from keepstep.core.job.scheduling.preemption import request_machine
 from keepstep.core.job.scheduling.probation import clear_probation
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.state.generations import planned_generation
+from keepstep.core.state.incident_text import WHOLE_NODE_PREFIX, plain_migration_reason
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import Worker, WorkerStage
@@ -146,7 +147,7 @@ def migration_requested(
     node = state.node_of_rank(event.rank)
     for rank in ranks_on(state, node) or [event.rank]:
         if rank not in state.moves.by_rank:
-            why = event.reason if rank == event.rank else f"its whole node is migrating: {event.reason}"
+            why = event.reason if rank == event.rank else f"{WHOLE_NODE_PREFIX}{event.reason}"
             _begin_migration(state, rank, why, event.by, node, now_s, event.to, decision=decision)
 
 
@@ -287,7 +288,10 @@ def _begin_migration(
         count_slot_failure(state, worker, now_s, conclusive=True)  # or the rank would return to its group
     state.persist("note", {"about": "move", **move.body()})
     where = f" to node {to}" if to else ""
-    state.log(f"migrating rank {rank} from worker {source}{where} ({reason}; requested by {by})")
+    state.log(
+        f"migrating rank {rank} from worker {source}{where} ({reason}; requested by {by})",
+        brief=f"migrating rank {rank}{where}: {plain_migration_reason(reason)}",
+    )
 
 
 def _cancel(state: JobState, rank: int, why: str, now_s: float) -> None:
@@ -359,7 +363,8 @@ def target_ready(state: JobState, event: MigrationTargetReady, now_s: float) -> 
     copied = "" if state.transparent else f" ({event.bytes / 1e6:.1f} MB in {event.seconds:.2f} s)"
     state.log(
         f"worker {event.worker} is ready to take over rank {move.rank}, {now_s - move.asked_s:.1f} s after the "
-        f"request{copied}{how}"
+        f"request{copied}{how}",
+        brief="",
     )
 
 
@@ -523,7 +528,8 @@ def _advance_migration(state: JobState, rank: int, move: Migration, now_s: float
         move.serving_generation = state.newest.number
         state.log(
             f"rank {rank}: preparing worker {target.number} on {target.node} to take over from worker "
-            f"{move.source}"
+            f"{move.source}",
+            brief="",
         )
         state.actions.append(ServeMigration(worker=move.source, target=target.number))
     if move.stage is MigrationStage.LENDING and state.transparent:

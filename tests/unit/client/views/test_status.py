@@ -101,12 +101,13 @@ def test_incident_line_shows_age_outcome_and_next_command() -> None:
         "reason": "rank 1: worker 1 was killed by SIGKILL",
         "resolution": "rebuilt",
         "total_s": 0.25,
+        "bit_exact": True,
         "steps_recomputed": 1,
         "blame": {"kind": "outsider", "text": "rank 2 had not entered the collective"},
     }
     assert status_view.incident_lines(incident, flags=" --run r", now_s=1190.0) == [
-        "incident 3, 3 min ago: rank 1: worker 1 was killed by SIGKILL",
-        "  restored from live copies: 0.250 s, 0 steps lost, 1 recomputed",
+        "incident 3, 3 min ago: rank 1 was killed by SIGKILL",
+        "  restored from live copies in 0.25 s: 0 steps lost, 1 recomputed, exact",
         "  rank 2 had not entered the collective",
         "  more: keepstep incidents show 3 --run r",
     ]
@@ -114,7 +115,7 @@ def test_incident_line_shows_age_outcome_and_next_command() -> None:
     assert "  nobody" not in status_view.incident_lines(blameless)
     still = {**incident, "state": "open", "phases_s": {"detect": 0.5, "decide": 0.0}, "blame": None}
     assert status_view.incident_lines(still, now_s=1012.0)[:2] == [
-        "incident 3, open for 12 s: rank 1: worker 1 was killed by SIGKILL",
+        "incident 3, open for 12 s: rank 1 was killed by SIGKILL",
         "  so far: detect 0.500 s",
     ]
 

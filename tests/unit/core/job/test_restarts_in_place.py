@@ -224,7 +224,11 @@ def test_a_failed_recovery_of_a_protected_job_is_neither_exact_nor_called_unprot
     [incident] = job.persisted("incident_closed")
     assert incident["bit_exact"] is False and "unverified" not in incident
     shown = format_incident({**incident, "state": "closed"})
-    assert "not recovered: the recovery failed\n" in shown and "because     worker 2 cannot restore" in shown
+    assert (
+        "not recovered: the recovery failed (" in shown
+        and "exact" not in shown
+        and "because     worker 2 cannot restore" in shown
+    )
     assert "warm-up" in shown and "; the recovery failed: worker 2" in of(EndJob, job.past)[0].reason
 
 

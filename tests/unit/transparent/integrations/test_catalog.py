@@ -28,8 +28,10 @@ def test_all_integrations_load_without_their_libraries():
 
 
 @pytest.mark.slow
-def test_doctor_names_every_library_with_its_versions():
+def test_doctor_names_the_installed_libraries_and_counts_the_others():
     text = "\n".join(check.found for check in integration_checks())
-    for integration in catalog.built_in():
-        if integration.distributions:
-            assert f"{integration.name} {integration.installed_version() or '(tested: '}" in text
+    versions = {item.name: item.installed_version() for item in catalog.built_in() if item.distributions}
+    for name, version in versions.items():
+        assert not version or f"{name} {version} is" in text
+    absent = list(versions.values()).count(None)
+    assert text.endswith(f"\n{absent} other supported libraries are not installed")
