@@ -304,7 +304,7 @@ HEADLINES = {
     "Keepstep, model-aware": _compared("keepstep", has_run_on_gpus=False),
     "torchrun with checkpoints": _compared("torchrun", has_run_on_gpus=True),
     "torchft with a spare": _compared("torchft", has_run_on_gpus=True),
-    "NVRx in-process restart": _compared("nvrx", has_run_on_gpus=True),
+    "NVRx in-job restart": _compared("nvrx", has_run_on_gpus=True),
 }
 README_HEADER = (
     "| System | Lines to change | A kill costs | Steps lost | Whole run | Has run on GPUs |",

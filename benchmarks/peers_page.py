@@ -11,7 +11,15 @@ from benchmarks.budgets import FASTER, FINISH_RATIO
 from benchmarks.comparison.figures import WHOLE, Result, figures, finished, values
 from benchmarks.comparison.runs import RANKS, TIMEOUT_S, System
 from benchmarks.comparison.shape import BATCH, CONTEXT, LONG_BATCH
-from benchmarks.comparison.systems import LONG_SAVE_EVERY, LONG_SYSTEMS, LONG_TIMEOUT_S, SAVE_EVERY, SYSTEMS
+from benchmarks.comparison.systems import (
+    LONG_NVRX_TIMEOUT_S,
+    LONG_SAVE_EVERY,
+    LONG_SYSTEMS,
+    LONG_TIMEOUT_S,
+    NVRX_TIMEOUT_S,
+    SAVE_EVERY,
+    SYSTEMS,
+)
 
 FOLDER = Path(__file__).resolve().parent / "comparison"
 PAGE, CHART = FOLDER / "comparison.md", FOLDER / "comparison.png"
@@ -93,8 +101,12 @@ Keepstep runs with its default flags. The other systems have much shorter timeou
 - **torchft** times out after 1 s, because two survivors can wait for each other when the third dies mid-message. Its heartbeat
   timeout is 1 s (default 5 s). A dead replica is restarted at once, and a stopped one is not replaced. Its spare trains too and
   takes a share of the cores, which it would not on its own device. Without a spare it continues with fewer ranks.
-- **NVRx** saves a checkpoint every {SAVE_EVERY} steps. Its collectives time out after 2 s and it polls every 0.1 s. It has one reserve rank
-  per fault and an external store, which survives rank 0. It kills a stopped rank after 7 s without progress (default 90 s).
+- **NVRx** uses its in-job restart: `ft_launcher` starts all ranks again as new processes. NVRx deprecated its in-process restart
+  in favor of this one in 0.6, and 0.7.1 no longer has it. Rank 0 saves a checkpoint every {SAVE_EVERY} steps. Each step is a section that
+  times out after {NVRX_TIMEOUT_S} s (no default). The launcher and the rank monitors poll every 0.1 s (defaults 0.3 s and 5 s), and surviving
+  ranks get 0.1 s to exit (default 15 s). Each restart also has two fixed waits of 1 s. The wait for free GPU memory and the NIC
+  check are off, and without a driver NVRx skips its GPU check. It has no spare, because its spares replace whole nodes. Its wheel
+  for Python 3.12 and glibc 2.39 is installed unchanged, also on older versions: the restart uses none of its compiled extensions.
 """
 
 DESIGN_ADVANTAGES = """\
@@ -105,7 +117,8 @@ DESIGN_ADVANTAGES = """\
 - **torchrun** needs no spare and nothing beyond PyTorch. A Keepstep spare is a device that does not train.
 - **torchft** continues with fewer replicas when no replacement is available, without a restart. Keepstep waits, or with
   `--nnodes MIN:MAX` restarts on fewer nodes. torchft also offers DiLoCo and LocalSGD for slow links between sites.
-- **NVRx** restarts within the process and is designed for large NCCL jobs. Here it runs on gloo, which it does not target.
+- **NVRx** needs no spare to restart ranks, and checks each node's GPUs and NICs first. It is designed for large NCCL jobs, where it
+  saves a new allocation from the scheduler. Here it runs on one node with gloo, which it does not target.
 """
 
 
@@ -340,9 +353,10 @@ def write_long_steps(
         "\n".join(better_than_ours(runs, "keepstep-transparent") or [otherwise]),
         "## Method",
         conditions(runs, plan),
-        f"The [method and the columns]({PAGE.name}#method) are the same, with three changes for the longer steps. The "
+        f"The [method and the columns]({PAGE.name}#method) are the same, with these changes for the longer steps. The "
         f"steady step is the mean of the last {LONG_SYSTEMS[0].steady_steps}. The "
-        f"collectives of torchft and NVRx time out after {LONG_TIMEOUT_S} s, and NVRx saves every {LONG_SAVE_EVERY} steps.",
+        f"collectives of torchft time out after {LONG_TIMEOUT_S} s. NVRx's steps time out after "
+        f"{LONG_NVRX_TIMEOUT_S} s, and it saves every {LONG_SAVE_EVERY} steps.",
     ]
     (folder / LONG_PAGE.name).write_text("\n\n".join(filter(None, blocks)) + "\n", encoding="utf-8")
 

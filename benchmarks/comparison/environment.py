@@ -6,6 +6,7 @@ environment that runs the benchmark, so that all systems use the same build.
 
 from __future__ import annotations
 
+import platform
 import subprocess
 import sys
 import sysconfig
@@ -17,6 +18,11 @@ ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "build" / "peers-venv"
 PYTHON = FOLDER / "bin" / "python"
 STAMP = FOLDER / "installed.txt"
+NVRX = "nvidia-resiliency-ext"
+# NVRx supports Python 3.11 and Ubuntu 22.04 (glibc 2.35), but publishes no source archive, and no wheel for either.
+# The tags are those of its compiled extensions, for straggler detection and asynchronous checkpoints. The comparison
+# imports neither, so it takes this wheel on every machine.
+NVRX_WHEEL = ("--python-version", "3.12", "--platform", f"manylinux_2_39_{platform.machine()}")
 
 
 def pins() -> list[str]:
@@ -41,9 +47,15 @@ def prepare() -> None:
     theirs = FOLDER / ours.relative_to(sys.prefix)
     # Last in sys.path, so the peers' packages win. Unlike a plain path, this also follows our .pth files.
     (theirs / "ours.pth").write_text(f"import site; site.addsitedir({str(ours)!r})\n")
+    [nvrx] = [pin for pin in pins() if pin.startswith(f"{NVRX}==")]
+    _install("--no-deps", *NVRX_WHEEL, "--target", str(theirs), nvrx)
+    _install(*pins())  # finds NVRx installed, and adds its dependencies for this machine
+    STAMP.write_text("\n".join(pins()))
+
+
+def _install(*arguments: str) -> None:
     subprocess.run(
-        [sys.executable, "-m", "pip", "--python", str(PYTHON), "install", "--quiet", *pins()],
+        [sys.executable, "-m", "pip", "--python", str(PYTHON), "install", "--quiet", *arguments],
         check=True,
         timeout=900,
     )
-    STAMP.write_text("\n".join(pins()))

@@ -24,7 +24,7 @@ from keepstep.tools.local_job import JobFailed
 HERE = Path(__file__).resolve().parent
 RANKS = 3
 TIMEOUT_S = 5.0  # collective timeout under torchrun, which is how it detects a hang
-RESTARTS = 10  # torchrun's --max-restarts
+RESTARTS = 10  # --max-restarts of torchrun and ft_launcher
 SEED = 1
 RUN_LIMIT_S = 900.0
 POLL_S, MEMORY_EVERY_S, LAST_SHARDS_S = 0.02, 2.0, 1.0
@@ -177,19 +177,20 @@ class Run:
             self._replicas[number] = self._spawn([self._python, self._script])
 
     def _start_nvrx(self) -> None:
-        port = str(free_port())
-        self._spawn([self._python, self._script, "--host", port])
-        world = RANKS + self.system.spares
-        for rank in range(world):
-            self._spawn(
-                [self._python, self._script],
-                RANK=str(rank),
-                LOCAL_RANK=str(rank),
-                WORLD_SIZE=str(world),
-                MASTER_ADDR="127.0.0.1",
-                MASTER_PORT=port,
-                TORCH_CPP_LOG_LEVEL="error",  # otherwise every retried store wait logs a warning
-            )
+        # Forked workers (--run-path --start-method fork) would not import torch again. But they share the
+        # launcher's process group, so the launcher terminates itself at the first restart.
+        # fmt: off
+        command = [
+            self._python, "-m", "nvidia_resiliency_ext.fault_tolerance.launcher",  # this is `ft_launcher`
+            "--nnodes", "1", "--nproc-per-node", str(RANKS), "--max-restarts", str(RESTARTS),
+            "--rdzv-backend", "c10d", "--rdzv-endpoint", f"127.0.0.1:{free_port()}", "--local-addr", "127.0.0.1",
+            "--monitor-interval", "0.1", "--workers-stop-timeout", "0.1", "--ft-workload-check-interval", "0.1",
+            "--ft-rank-section-timeouts", f"step:{self._environment['PEERS_TIMEOUT_S']}",
+            "--ft-gpu-memory-reclaim-timeout", "0", "--ft-enable-nic-healthcheck", "false",
+            "--log-dir", str(self.folder / "run"), self._script,
+        ]
+        # fmt: on
+        self._spawn(command, OTEL_SDK_DISABLED="true")
 
     # ---- monitoring ----
 

@@ -17,9 +17,10 @@ FAULTS = (
 )
 KEEPSTEP_HANG = "as long as a recovery, and at least 3 s, for a stopped process (default)"
 TORCHFT_HANG = "1 s for collectives and heartbeats"
+# A step may include the wait for rank 0's checkpoint, and a false alarm would cost a restart.
+NVRX_TIMEOUT_S = 2
 
 # In table order. If a rank dies mid-message, two survivors can wait for each other until PEERS_TIMEOUT_S expires.
-# NVRx's ranks must also rendezvous within it when they restart.
 SYSTEMS = (
     System(name="plain", title="plain DDP, no faults", script="train_plain.py", faults=False),
     System(
@@ -66,13 +67,12 @@ SYSTEMS = (
     ),
     System(
         name="nvrx",
-        title="NVRx in-process restart",
+        title="NVRx in-job restart",
         script="train_nvrx.py",
         how="nvrx",
         peer=True,
-        spares=len(FAULTS),
-        environment={"PEERS_SAVE_EVERY": str(SAVE_EVERY), "PEERS_TIMEOUT_S": "2"},
-        hang_timeout="7 s without progress",
+        environment={"PEERS_SAVE_EVERY": str(SAVE_EVERY), "PEERS_TIMEOUT_S": str(NVRX_TIMEOUT_S)},
+        hang_timeout=f"{NVRX_TIMEOUT_S} s for a step",
     ),
 )
 
@@ -80,6 +80,7 @@ SYSTEMS = (
 # faults follow one by 1, 2 and 0 finished steps. A collective may wait for a slower rank for over a step.
 LONG_SAVE_EVERY = 3
 LONG_TIMEOUT_S = 3
+LONG_NVRX_TIMEOUT_S = LONG_TIMEOUT_S + 1  # NVRx times the step's computation too
 LONG_FAULTS = tuple(replace(fault, step=step) for fault, step in zip(FAULTS, (15, 25, 38), strict=True))
 
 
@@ -96,5 +97,10 @@ LONG_SYSTEMS = (
         _with_long_steps("torchft", PEERS_TIMEOUT_S=str(LONG_TIMEOUT_S)),
         hang_timeout=f"{LONG_TIMEOUT_S} s for collectives, 1 s for heartbeats",
     ),
-    _with_long_steps("nvrx", PEERS_TIMEOUT_S=str(LONG_TIMEOUT_S), PEERS_SAVE_EVERY=str(LONG_SAVE_EVERY)),
+    replace(
+        _with_long_steps(
+            "nvrx", PEERS_TIMEOUT_S=str(LONG_NVRX_TIMEOUT_S), PEERS_SAVE_EVERY=str(LONG_SAVE_EVERY)
+        ),
+        hang_timeout=f"{LONG_NVRX_TIMEOUT_S} s for a step",
+    ),
 )

@@ -108,6 +108,23 @@ def test_keepstep_runs_with_default_flags_and_one_spare(tmp_path: Path) -> None:
         assert command[3:-2] == ["run", "--nproc-per-node", "3", "--spares", "1", "--log-dir"]
 
 
+@pytest.mark.parametrize(("plan", "timeout_s"), [(peers.FULL, 2), (peers.LONG, 4)])
+def test_nvrx_runs_with_the_step_timeout_that_its_row_shows(
+    plan: peers.Plan, timeout_s: int, tmp_path: Path
+) -> None:
+    commands = []
+
+    class Recorded(Run):
+        def _spawn(self, command, **environment):
+            commands.append(command)
+
+    [system] = [system for system in plan.systems if system.name == "nvrx"]
+    with Recorded(system, 5, tmp_path, Path(sys.executable)):
+        [command] = commands
+    assert command[command.index("--ft-rank-section-timeouts") + 1] == f"step:{timeout_s}"
+    assert system.hang_timeout == f"{timeout_s} s for a step"
+
+
 def test_a_step_has_128_tokens() -> None:
     assert shape.BATCH * shape.CONTEXT == 128
 
