@@ -106,6 +106,8 @@ BUDGETS = {
         Budget("trainer_recovery_steps", 3.5, "Transparent mode: a Trainer recovery, in steps", "{:.2f}", tolerance=1.5),
         Budget("recovery_over_start", 1.1, "Transparent mode: the slowest recovery of FSDP2, relative to its first start", RATIO, tolerance=1.5),
         Budget("stop_over_kill", 1.3, "Transparent mode: a stopped DDP rank with a long setup, relative to a killed one", RATIO, tolerance=1.3),
+        Budget("late_recovery_ratio", 1.5, "Transparent mode: recovery at ten times the position in a shuffled stream", RATIO, tolerance=1.5),
+        Budget("loader_save_added", 0.005, "Transparent mode: time that saving a shuffle buffer adds to the steps", "{:.2%}", tolerance=3),
         Budget("late_recovery_s", 1.5, "Transparent mode: recovery after step 1,010, relative to step 110", RATIO, of="early_recovery_s", tolerance=1.5),
     ),
     "step_cost": (
@@ -222,6 +224,7 @@ REQUIRED_FIGURES = {
         *("snapshot_ms", "snapshot_10x_ms", "snapshot_deep_ms", "snapshot_history_ms"),
         *("drill_cpu_ratio", "history_step_ratio", "trainer_recovery_steps", "recovery_over_start"),
         *("commit_cpu_ddp", "commit_cpu_fsdp", "commit_cpu_lora", "stop_over_kill"),
+        *("late_recovery_ratio", "loader_save_added"),
     ),
     "step_cost": (
         *("vision_added", "llama_ddp_added", "fsdp_7b_added", "shard_checks_ms", "full_collections_ratio"),

@@ -116,6 +116,8 @@ TABLES = {
         "FSDP2 with a long setup: slowest recovery, first start, ratio": "{slowest_recovery_s:.1f} s, {first_start_s:.1f} s, {recovery_over_start:.2f}",
         "DDP with a long setup: a stopped rank, a killed one, ratio": "{ddp_stop_s:.1f} s, {ddp_kill_s:.1f} s, {stop_over_kill:.2f}",
         "Kill until the next new step, small model: after step 110, after step 1,010": "{early_recovery_s:.1f} s, {late_recovery_s:.1f} s",
+        "Shuffled text: early recovery, late recovery, time added by saves": "{text_early_s:.1f} s, {text_late_s:.1f} s, {text_save_added:.2%}",
+        "Shuffled images: early recovery, late recovery, time added by saves": "{images_early_s:.1f} s, {images_late_s:.1f} s, {images_save_added:.2%}",
         "Memory of a rank under torchrun, and what Keepstep adds": "{rank_memory_mb:,.0f} MB, {extra_memory_mb:,.0f} MB",
     },
     "optimizations": {

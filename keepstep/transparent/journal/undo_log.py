@@ -1,7 +1,8 @@
 """The undo log: what a rank has done to files in each step, stored beside the checkpoints. Must not import torch.
 
 A segment's journal ends with its job, but a resume must know what followed its checkpoint. So each operation is also
-queued for a thread, which appends it to the rank's log. No step waits for that thread.
+queued for a thread, which appends it to the rank's log. No step waits for that thread. A second thread flushes the
+log, because `fsync` can take seconds on busy storage, and a kill would lose all that had been queued meanwhile.
 
     undo-log/rank-R/ATTEMPT.WORKER.NUMBER    Signed lines of JSON: a `LogHeader`, and then each `LoggedChange`
     undo-log/rank-R/pruned                   Empty. It has the modification time of the newest deleted file.
@@ -147,18 +148,22 @@ class UndoLog:
         self._header = LogHeader(host_identity(), *place)
         self._queue: queue.SimpleQueue[LoggedChange | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="keepstep-undo-log", daemon=True)
+        self._flusher = threading.Thread(target=self._flush, name="keepstep-undo-flush", daemon=True)
+        self._is_flush_due = threading.Event()
+        self._is_closed = threading.Event()
         # An emergency save may run on the training thread, within a segment.
         self._own_files = re.compile(re.escape(place.checkpoints) + r"/step-\d+-\w+-g\w+(/|$)")
         self._is_full = False
-        # The thread owns the rest.
+        self._has_warned = False
+        # The writing thread owns the rest.
         self._key = b""
+        self._path = ""  # of the newest file
         self._descriptor: int | None = None
         self._file_count = 0
         self._opened_s = 0.0
-        self._sync_due_s: float | None = None
         self._failure: LoggedChange | None = None  # stands for the changes that could not be written
-        self._has_warned = False
         self._thread.start()
+        self._flusher.start()
 
     def note(self, kind: LoggedEffect, path: str = "", target: str = "") -> None:
         self.add(LoggedChange(self.step, time.time_ns(), kind, path, target))
@@ -192,19 +197,37 @@ class UndoLog:
         self._queue.put(None)
         self._thread.join(_EXIT_WAIT_S)
 
-    # ---- the thread -----------------------------------------------------------------------------
+    # ---- the threads ----------------------------------------------------------------------------
 
     def _run(self) -> None:
         while True:
-            due_s = self._sync_due_s
-            batch = []
-            with contextlib.suppress(queue.Empty):
-                batch.append(self._queue.get(timeout=due_s and max(0.0, due_s - time.monotonic())))
+            batch = [self._queue.get()]
             batch += [self._queue.get() for _ in range(self._queue.qsize())]
             self._write([change for change in batch if change is not None])
             if None in batch:
                 self._close_file()
+                self._is_closed.set()
+                self._is_flush_due.set()
                 return
+
+    def _flush(self) -> None:
+        """Flush the newest file, at most once in each interval. The writing thread flushes the others as it closes them."""
+        failed_path = None
+        while self._is_flush_due.wait() and not self._is_closed.wait(SYNC_INTERVAL_S):
+            self._is_flush_due.clear()
+            path = self._path
+            try:
+                descriptor = posix.open(path, os.O_WRONLY)
+                try:
+                    os.fsync(descriptor)
+                finally:
+                    os.close(descriptor)
+            except OSError as error:
+                # The note needs a flush too, so it is made only once for each file.
+                if path != failed_path:
+                    failed_path = path
+                    self.note(LoggedEffect.UNRECORDED, target=str(error))
+                    self._warn_once(error)
 
     def _write(self, changes: list[LoggedChange]) -> None:
         # A rank that changes no file has no log.
@@ -215,20 +238,19 @@ class UndoLog:
         try:
             if changes:
                 self._append(changes)
-            if self._sync_due_s is not None and time.monotonic() >= self._sync_due_s:
-                assert self._descriptor is not None
-                os.fsync(self._descriptor)
-                self._sync_due_s = None
             self._failure = None
         except (OSError, UntrustedError) as error:
             self._close_file()
             self._failure = LoggedChange(0, 0, LoggedEffect.UNRECORDED, target=str(error))
-            if not self._has_warned:
-                self._has_warned = True
-                self._warn(
-                    f"warning: cannot write {self._directory} ({error}), so a resume may repeat rows in the "
-                    "script's files"
-                )
+            self._warn_once(error)
+
+    def _warn_once(self, error: Exception) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            self._warn(
+                f"warning: cannot write {self._directory} ({error}), so a resume may repeat rows in the "
+                "script's files"
+            )
 
     def _append(self, changes: list[LoggedChange]) -> None:
         lines: list[tuple[object, ...]] = list(changes)
@@ -241,8 +263,7 @@ class UndoLog:
         data = memoryview(b"".join(_signature(self._key, text) + text for text in texts))
         while data:
             data = data[os.write(self._descriptor, data) :]
-        if self._sync_due_s is None:
-            self._sync_due_s = time.monotonic() + SYNC_INTERVAL_S
+        self._is_flush_due.set()
         if is_new:
             with contextlib.suppress(OSError):  # the next file tries again
                 _prune(self._place.checkpoints, self._directory)
@@ -253,12 +274,12 @@ class UndoLog:
         paths.make_directories(self._directory)
         path = f"{self._directory}/{self._name}.{self._file_count}"
         self._descriptor = posix.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        self._path = path
         self._file_count += 1
         self._opened_s = time.monotonic()
 
     def _close_file(self) -> None:
         descriptor, self._descriptor = self._descriptor, None
-        self._sync_due_s = None
         if descriptor is not None:
             with contextlib.suppress(OSError):
                 os.fsync(descriptor)

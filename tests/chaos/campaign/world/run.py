@@ -271,7 +271,12 @@ class WorldCampaign:
         expected = read_results(self._baseline.folder, RANKS)
         for rank, lines in enumerate(read_results(self._project.folder, RANKS)):
             steps = [step for step, _ in lines]
-            assert steps == [step for step, _ in expected[rank]], f"rank {rank} has written the steps {steps}"
+            wanted = [step for step, _ in expected[rank]]
+            repeated = [*(Counter(steps) - Counter(wanted))]
+            missing = [*(Counter(wanted) - Counter(steps))]
+            assert steps == wanted, (
+                f"rank {rank} has repeated the rows of steps {repeated}, and lacks {missing}"
+            )
             wrong = [line for line in set(expected[rank]) ^ set(lines) if line[0] <= exact_until]
             assert not wrong, f"rank {rank} differs from the baseline: {sorted(wrong)[:2]}"
         differing = self._baseline.results().items() ^ self._project.results().items()

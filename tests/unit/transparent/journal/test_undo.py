@@ -344,6 +344,33 @@ is_back.set()
     assert "too slow" in job.warnings[0]
 
 
+def test_slow_flush_keeps_no_change_from_the_log(job):
+    code = """
+import pathlib, threading
+is_flushing = threading.Event()
+os.fsync = lambda descriptor: (is_flushing.set(), time.sleep(600))
+write("a", "1"); commit(); is_flushing.wait()
+write("a", "2"); write("b", "3")
+wait_for(lambda: any('/b"' in path.read_text() for path in pathlib.Path(log._directory).iterdir()))
+os._exit(0)
+"""
+    job.run(code)
+    job.undo()
+    assert job.files() == {"a": "1"}
+
+
+def test_failed_flush_is_reported(job):
+    code = f"""
+def fail(descriptor): raise OSError({errno.EIO}, "Input/output error")
+os.fsync = fail
+commit(); write("a", "1"); wait_for(lambda: log._has_warned)
+write("a", "2")
+"""
+    assert "a resume may repeat rows" in job.run(code)
+    job.undo()
+    assert "Input/output error" in job.warnings[0]
+
+
 def test_changes_that_could_not_be_logged_are_reported(job):
     code = f"""
 def fail(changes): raise OSError({errno.ENOSPC}, "No space left")
