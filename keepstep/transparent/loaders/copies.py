@@ -29,7 +29,8 @@ from keepstep.worker.backup.buffers import BufferClient, BufferCopy
 from keepstep.worker.process.connections.peer_client import PeerRoute
 
 STALL_SHARE = 0.004  # of the time, for which captures may hold up a loader
-BACKGROUND_SHARE = 0.05  # of the time, for which a rank may be sending copies
+# Of the time, for which a rank may be sending copies. Where they compete for cores, that slows a step by a fifth.
+BACKGROUND_SHARE = 0.02
 FIRST_COST_SHARE = 0.25  # most of a process's first capture is preparation that does not recur
 MIN_WORK_S = 1.0  # less rereading than this is not worth a copy
 KEPT_COMMITS = 4  # a recovery may restore a snapshot that is this old
