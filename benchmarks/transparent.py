@@ -192,6 +192,7 @@ def main(options: Options, only: str | None) -> None:
         if only is not None:
             figures = SEPARATE_FIGURES[only](folder, quick=options.quick)
             print(table(("figure", "value"), list(figures.items())))
+            write_results(options, figures, packages=("transformers",), partial=True)
             return
         figures = compare(folder, size)
         for figure, arguments in (
