@@ -1,5 +1,6 @@
 """The state beside the heap keeps the form that released checkpoints have, and each part gets its own back."""
 
+import contextlib
 import random
 import sys
 from unittest import mock
@@ -39,6 +40,7 @@ def parts(monkeypatch):
     parts = mock.Mock()
     for module in ("loaders", "external_resources", "traits"):
         monkeypatch.setattr(capture, module, getattr(parts, module))
+    parts.loaders.without_exit_waits = contextlib.nullcontext
     parts.heap.capture.return_value.problems = ()
     parts.tensors.capture.optimizer_traits.return_value = [TRAITS]
     parts.tensors.capture.after_capture.return_value = ((), ())
