@@ -6,9 +6,12 @@
 from __future__ import annotations
 
 import logging
+import os
 import re
+import shutil
 
 from keepstep.core.state.nodes import NO_NVLINK, NVLINK_LABEL
+from keepstep.system.event_loop import result_within
 from keepstep.system.subprocesses import run_program
 
 QUERY_TIMEOUT_S = 3.0  # the agent joins its job afterwards, and a faulty GPU can make the driver hang
@@ -34,6 +37,10 @@ async def nvlink_labels() -> dict[str, str]:
     except FileNotFoundError:
         return {}
     except OSError as error:
+        # A missing program gives this error too, if the user may not enter a directory in PATH.
+        is_denied = isinstance(error, PermissionError)
+        if is_denied and not await result_within(QUERY_TIMEOUT_S, shutil.which, "nvidia-smi", os.F_OK):
+            return {}
         log.warning(
             "cannot find this node's NVLink domain (%s), so the node counts as a domain of its own. If its GPUs "
             "have NVLink to other nodes, give all of those the same --labels %s=NAME",

@@ -1,6 +1,7 @@
 """An agent labels its node with the NVLink domain that nvidia-smi reports."""
 
 import asyncio
+from pathlib import Path
 
 import pytest
 
@@ -37,6 +38,16 @@ def test_machine_without_the_driver_gets_no_label_and_no_warning(tmp_path, monke
     monkeypatch.setenv("PATH", str(tmp_path))
     assert labels() == {}
     assert not caplog.text
+
+
+@pytest.mark.parametrize("is_installed", [False, True])
+def test_denied_start_is_reported_only_if_the_program_exists(tmp_path, monkeypatch, caplog, is_installed):
+    # An entry of PATH that the user may not enter gives the same error as this one. But root may enter any.
+    create = Path.touch if is_installed else Path.mkdir
+    create(tmp_path / "nvidia-smi")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert labels() == {}
+    assert ("Permission denied" in caplog.text) == is_installed
 
 
 @pytest.mark.parametrize(
