@@ -56,6 +56,7 @@ class IsolatedJob(Job):
             "HOME": str(folder),
             "USER": "user",
             "OMP_NUM_THREADS": "1",
+            "KEEPSTEP_VERBOSE": "1",
         }
 
     def start(self, *words: str, prepare: str = "true", run_dir: str = "run") -> None:

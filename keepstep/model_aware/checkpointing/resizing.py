@@ -13,7 +13,6 @@ import functools
 import hashlib
 import json
 import random
-import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -241,9 +240,7 @@ class ResizedPart:
 
 def _own_objects(protected: Protected, cursor: DataCursor | None) -> dict[str, dict[str, Any]]:
     """Return this rank's generators and per-rank objects, named as in `_SavedRank.sections`."""
-    defaults = {"torch": torch.default_generator, "random": vars(random)["_inst"]}
-    if "numpy" in generators.host_state():
-        defaults["numpy"] = sys.modules["numpy"].random.mtrand._rand
+    defaults = generators.host_generators()
     if torch.cuda.is_initialized():
         defaults["cuda"] = torch.cuda.default_generators[torch.cuda.current_device()]
     return {
