@@ -115,7 +115,8 @@ class Cluster:
 
     def add_image(self, name: str, *, files: dict[str, str] | None = None, **settings: Any) -> None:
         """Make an image available to pods. See `Image` for the settings."""
-        variables = {"OMP_NUM_THREADS": "1", "KEEPSTEP_FINGERPRINT": "1", **settings.pop("variables", {})}
+        defaults = {"OMP_NUM_THREADS": "1", "KEEPSTEP_FINGERPRINT": "1", "KEEPSTEP_VERBOSE": "1"}
+        variables = defaults | settings.pop("variables", {})
         files = {SHARED: str(self.shared), **(files or {})}
         Image(files=files, variables=variables, **settings).push(self.folder, name)
 
