@@ -113,7 +113,7 @@ def test_start_in_a_blocked_directory_can_be_cancelled(node, file_server):
             await n.send(KillWorker(worker=0, reason="a test"))
             await n.event(WorkerExited, worker=0)
             client.resume()
-            await n.until(lambda: not n.agent._workers._start_tasks, "the end of the start")
+            await n.until(lambda: not n.agent._workers._tasks, "the end of the start")
             assert not cleanup.users_of(n.segment_dir) and not list(n.segment_dir.glob("worker-*"))
 
     run(scenario())
