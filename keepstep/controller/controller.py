@@ -246,7 +246,7 @@ class Controller:
         responding = {node["node"] for node in snapshot["nodes"] if node["state"] == "connected"}
         return {
             **status,
-            "deputies": [name for name in self.replicator.quorum.followers if name in responding],
+            "deputies": [name for name in self.replicator.quorum.established_followers if name in responding],
             "exclusions": [] if self._exclusions is None else self._exclusions.rows(),
             "node_requests": self.node_requests,
             "overhead": self.overhead.body(),

@@ -175,6 +175,16 @@ class Quorum:
     def followers(self) -> tuple[str, ...]:
         return tuple(seat for seat in self.seats if seat != self.seat)
 
+    @property
+    def established_followers(self) -> tuple[str, ...]:
+        """The followers without one that is still taking another's place.
+
+        Voters change one at a time, and the new one is added first. Until the old one is removed, the majority is
+        one larger too, so the job tolerates no further failure because of the new one.
+        """
+        is_changing = len(self.followers) > 1 and len(self.followers) % 2 == 1
+        return self.followers[:-1] if is_changing else self.followers
+
     def set_voters(self, seats: tuple[str, ...], length: int) -> None:
         """Apply the membership change in the last of `length` entries."""
         self.removed_at = length if len(seats) < len(self.seats) else -1

@@ -34,6 +34,22 @@ def test_spare_and_follower_on_a_silent_node_are_not_counted(tmp_path):
     assert asyncio.run(counts()) == (["b"], False)
 
 
+def test_new_follower_is_not_counted_while_its_predecessor_is_a_voter(tmp_path):
+    machine = cluster(dict.fromkeys("abc", 1), world_size=2)
+
+    async def followers(*voters):
+        job = Job(tmp_path, machine.machine)
+        job.controller.replicator.quorum.set_voters((FIRST_VOTER, *voters), 0)
+        try:
+            return job.controller.status()["deputies"]
+        finally:
+            await job.server.stop()
+            job.ledger.close()
+
+    assert asyncio.run(followers("lost", "b", "c")) == ["b"]
+    assert asyncio.run(followers("b", "c")) == ["b", "c"]
+
+
 def test_valid_node_requests_appear_in_the_status(tmp_path):
     async def scenario(job, running):
         for rows, code in (([QUEUED], 202), ([{**QUEUED, "id": 14}], 400), ({}, 400), ([[]], 400)):
