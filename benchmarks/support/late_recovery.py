@@ -18,6 +18,7 @@ from pathlib import Path
 
 from benchmarks.support.recovery_points import await_spare
 from benchmarks.support.stepped_job import KEEPSTEP, RANKS, SteppedJob, stepped_job
+from keepstep.ledger.incidents import read_incidents
 
 SCRIPT = Path(__file__).resolve().parents[1] / "workloads" / "buffered_job.py"
 EARLY_STEPS = (100, 110, 120)
@@ -87,8 +88,12 @@ def _measure(job: SteppedJob, early_step: int, times: _Times) -> None:
         began_s = time.time()
         spans.append((began_s, began_s + job.advance()))
     saving = _steps_during_saves(job, spans)
+    migrating = _steps_during_incidents(job, spans)
+    if migrating:
+        print(f"left out {len(migrating)} steps, during which the health policy migrated a rank", flush=True)
     for number, (began_s, ended_s) in enumerate(spans):
-        (times.saving_s if number in saving else times.other_s).append(ended_s - began_s)
+        if number not in migrating:
+            (times.saving_s if number in saving else times.other_s).append(ended_s - began_s)
     times.late_s.append(_recovery_s(job))
 
 
@@ -108,11 +113,24 @@ def _steps_during_saves(job: SteppedJob, spans: list[tuple[float, float]]) -> se
     for log in job.folder.glob("run/logs/worker-*.stderr"):
         saves = re.findall(r"save began (\S+)\nsave ended (\S+)\n", log.read_text(errors="replace"))
         for began_s, ended_s in (map(float, save) for save in saves):
-            steps = [number for number, span in enumerate(spans) if span[1] >= began_s and span[0] <= ended_s]
+            steps = _steps_between(spans, began_s, ended_s)
             saving.update(step + later for step in steps for later in range(PREFETCHED_STEPS + 1))
     if not saving:
         raise SystemExit(f"no buffer was saved within {len(spans)} steps")
     return saving
+
+
+def _steps_during_incidents(job: SteppedJob, spans: list[tuple[float, float]]) -> set[int]:
+    """Return the steps that a migration has stalled. The rank whose loader is last can pass for a straggler."""
+    return {
+        step
+        for incident in read_incidents(job.folder / "run")
+        for step in _steps_between(spans, incident["time_s"], incident["time_s"] + (incident["total_s"] or 0))
+    }
+
+
+def _steps_between(spans: list[tuple[float, float]], began_s: float, ended_s: float) -> list[int]:
+    return [number for number, span in enumerate(spans) if span[1] >= began_s and span[0] <= ended_s]
 
 
 def _write_data(data: Path) -> None:
