@@ -55,6 +55,9 @@ def main(options):
             dist.broadcast(torch.ones(1), src=7)
     print("finished with devices", os.environ.get("CUDA_VISIBLE_DEVICES"))
     Path(f"results/{rank}.json").write_text(json.dumps({name: os.environ[name] for name in VARIABLES}))
+    # If DDP's reducer held the last reference to the group, it would join gloo's threads while it has the GIL.
+    # One of those may need the GIL to free its last work, and then the script hangs, also under torchrun.
+    del model
     dist.destroy_process_group()
 
 
