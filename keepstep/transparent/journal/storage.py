@@ -78,8 +78,13 @@ def refresh(names: Iterable[str]) -> None:
 def sync(directory: str) -> None:
     """Flush a directory's entries, if its file system can. Unlike `layout.sync`, this bypasses the sandbox."""
     with contextlib.suppress(OSError):
-        descriptor = posix.open(directory, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        flush(directory, os.O_RDONLY)
+
+
+def flush(path: str, flags: int) -> None:
+    """Open a file or a directory with `flags`, and flush it. Raises OSError."""
+    descriptor = posix.open(path, flags)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

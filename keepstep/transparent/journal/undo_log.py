@@ -29,6 +29,7 @@ from typing import NamedTuple
 
 from keepstep.checkpoint import layout
 from keepstep.checkpoint.signing import UntrustedError, signing_key
+from keepstep.transparent.journal import storage
 from keepstep.transparent.journal.operations import FileState
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.history import host_identity
@@ -217,11 +218,7 @@ class UndoLog:
             self._is_flush_due.clear()
             path = self._path
             try:
-                descriptor = posix.open(path, os.O_WRONLY)
-                try:
-                    os.fsync(descriptor)
-                finally:
-                    os.close(descriptor)
+                storage.flush(path, os.O_WRONLY)
             except OSError as error:
                 # The note needs a flush too, so it is made only once for each file.
                 if path != failed_path:

@@ -120,9 +120,8 @@ class Arrays(ObjectKind):
         if cls is not numpy.ndarray:
             owning_global = owning_global_of(obj)
             if owning_global is not None and not array.flags.writeable:
-                return by_name(
-                    *owning_global
-                )  # a constant that is compared by identity, like `numpy.ma.masked`
+                # This is a constant that is compared by identity, like `numpy.ma.masked`.
+                return by_name(*owning_global)
         contents = _describe_contents(obj, array, capture)
         if contents is None:
             capture.memory.kept[id(obj)] = obj
