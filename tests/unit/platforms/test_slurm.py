@@ -11,6 +11,7 @@ from keepstep.core.actions import FindPreemptible, PreemptMachine, ReturnMachine
 from keepstep.core.events import MachinePreempted, MachineReturned, PreemptibleFound, PreemptionEvent
 from keepstep.platforms.slurm import preemption
 from keepstep.platforms.slurm.preemption import Slurm
+from keepstep.system.subprocesses import run_program
 
 RUNS = "11|n1|1|5|2026-01-01\n12|n2|1|5|2026-01-02\n13|n3|1|9|2026-01-03\n14|n[4-5]|2|1|2026-01-04\n"
 TAKE = PreemptMachine(number=1, machine="n1", lent_job="11", node="borrowed-1")
@@ -137,10 +138,15 @@ def test_hung_command_is_killed_and_reported(
     silent: str,
     action: FindPreemptible | PreemptMachine | ReturnMachine,
 ) -> None:
-    monkeypatch.setattr(preemption, "COMMAND_TIMEOUT_S", 0.2)
+    async def run_others_patiently(*command, timeout_s, **options):
+        """The commands that answer must not time out on a busy machine."""
+        return await run_program(*command, timeout_s=timeout_s if command[0] == silent else 60, **options)
+
+    monkeypatch.setattr(preemption, "COMMAND_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(preemption, "run_program", run_others_patiently)
     commands.script(silent, f"echo $$ > {commands.folder}/pid; exec sleep 600")
     [answer] = execute(make_slurm(), action)
-    assert answer.detail == f"{silent} did not answer within 0.2 s"
+    assert answer.detail == f"{silent} did not answer within 1 s"
     assert not Path("/proc", (commands.folder / "pid").read_text().strip()).exists()
 
 
