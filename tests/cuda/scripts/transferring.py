@@ -54,6 +54,7 @@ def queue():
 
 def exchange():
     moving = Path(os.environ["KEEPSTEP_RUN_DIR"], "moving")
+    torch.cuda.synchronize()  # rank 2 must not die in an earlier transfer, which would fault its peers
     if rank == 2:
         while EVENT == "peer_dies":
             time.sleep(0.01)
