@@ -1,11 +1,15 @@
 """Copies of loaders' buffers take the memory that mirrors leave, and give it back first."""
 
+import contextlib
+
 import pytest
 
+from keepstep.agent.mirrors import server
 from keepstep.agent.mirrors.buffers import BufferRefusedError
 from keepstep.agent.mirrors.store import MirrorStore
 from keepstep.system.host_memory import HostMemory
 from keepstep.wire.mirrors import MirrorEntry
+from tests.unit.transparent.loaders.agents import Agents
 
 MIB = 1 << 20
 TOTAL, HEADROOM = 10_000 * MIB, 1000 * MIB
@@ -76,3 +80,17 @@ def test_rank_deletes_only_its_own_copies():
         host.add(name, MIB, rank)
     assert host.store.buffers.keep(0, {"b", "c"}) == ("b",)
     assert (host.names(0), host.names(1)) == (["b"], ["a"])
+
+
+@pytest.mark.parametrize("runs_short", [False, True])
+def test_large_copy_is_refused_if_memory_runs_short_while_it_arrives(monkeypatch, runs_short):
+    monkeypatch.setattr(server, "_CHECKED_BYTES", MIB)
+    with contextlib.closing(Agents()) as agents:
+        own, backup = agents.nodes
+
+        def read_into(piece):
+            if runs_short:
+                backup.available_bytes = 0
+
+        copy = agents.client.put(0, 3 * MIB, read_into)
+    assert copy.holders == ((own.route,) if runs_short else (own.route, backup.route))

@@ -371,5 +371,6 @@ def test_timeout_is_reported_in_every_state(state: str, holds_gil: bool) -> None
         detector.close()
         assert (events[0].waiting, events[0].absent, events[0].waits.generation) == ((10, 11), (12,), 4)
         assert events[0].effect is TimeoutEffect.EXITS and events[1].waited_s > events[0].waited_s == 600.0
+        assert "rank 2 had not entered all_reduce #5" in events[0].finding
 
     run(scenario)

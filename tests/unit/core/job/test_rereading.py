@@ -6,6 +6,7 @@ from keepstep.client.views.status import risk_lines, summary_lines
 from keepstep.core.actions import Log
 from keepstep.core.events import (
     LeaveAnnounced,
+    MigrationSourceReady,
     MigrationTargetReady,
     ModeChosen,
     RereadingEstimated,
@@ -228,6 +229,16 @@ def test_rank_of_a_node_that_shuts_down_does_not_wait_for_its_target():
     assert "switches before its target has caught up" in job.log_text()
     assert job.machine.state.moves.by_rank[1].target == target
     assert job.machine.state.moves.by_rank[1].stage in ("ready", "switching")
+
+
+def test_rank_of_a_node_that_shuts_down_waits_for_the_warm_up_of_a_new_target():
+    job = cluster({"a": 1, "b": 1, "c": 1, "d": 1}, world_size=2)
+    job.send(ModeChosen(worker=0, mode="transparent"))
+    job.die(catching_up(job))
+    move = job.machine.state.moves.by_rank[1]
+    job.send(MigrationSourceReady(worker=move.source, target=move.target, address="x:1"))
+    job.send(LeaveAnnounced(node=job.machine.state.node_of_rank(1), reason="SIGTERM"))
+    assert move.stage == "preparing" and job.generation.number == 0
 
 
 def test_target_that_stands_still_is_replaced_without_an_incident():

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -31,3 +32,21 @@ def test_lack_of_memory_ends_only_a_warm_up_without_a_rank(assignment, wait_s, s
     )
     assert (done.returncode, done.stdout) == (status, "running\n")
     assert ("no memory is left" in done.stderr) == bool(status)
+
+
+SCORES = """
+from pathlib import Path
+from keepstep.transparent.sandbox import early_warm_up
+score = Path("/proc/self/oom_score_adj")
+early_warm_up.begin(lambda: None)
+print(int(score.read_text()))
+early_warm_up.end()
+print(int(score.read_text()))
+"""
+
+
+@pytest.mark.slow
+def test_kernel_kills_a_warm_up_first_until_it_has_a_rank():
+    usual = Path("/proc/self/oom_score_adj").read_text().strip()
+    scores = subprocess.check_output([sys.executable, "-c", SCORES], text=True, timeout=60)
+    assert scores.split() == ["1000", usual]

@@ -142,6 +142,18 @@ def test_scan_finds_a_missed_edit_and_no_later_one_is_missed(edit, too_long):
     assert run.restored() == run.variables and run.assumptions().constant == ()
 
 
+def test_history_near_the_allowance_is_not_checked_in_turns(monkeypatch):
+    data = Run().heap._walker.capture.bulk
+    monkeypatch.setattr(data, "_step_s", lambda: 100.0)
+    [history] = data.histories.tracked.values()
+    checked = []
+    for cost_s in (0.9, 1.1, 1.3, 1.1, 0.9):
+        history.cost_s = cost_s
+        data.check_some()
+        checked.append(not data.unchecked())
+    assert checked == [True, True, False, False, True]
+
+
 def test_long_history_is_checked_now_and_then(too_long, monkeypatch):
     monkeypatch.setattr(histories, "_CREDIT_S", 1e-6)
     run = Run()

@@ -64,6 +64,12 @@ def test_target_that_reads_no_faster_than_the_rank_says_so(monkeypatch):
     assert len(rank.rounds_s) == 2 and "10 min behind" in rank.rounds.failure
 
 
+def test_target_that_stays_a_few_seconds_behind_reports_no_failure(monkeypatch):
+    rank = Rank(monkeypatch, position_s=10, busy_share=1)
+    rank.get_ready()
+    assert rank.rounds_s == [10, 10] and not rank.rounds.failure
+
+
 def test_target_that_waits_for_others_keeps_up_in_few_rounds(monkeypatch):
     rank = Rank(monkeypatch, position_s=100)
     rank.run_while(lambda: rank.now_s < 3600)

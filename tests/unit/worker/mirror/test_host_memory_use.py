@@ -1,6 +1,7 @@
 """A rank does not exhaust its node's memory for the sake of its mirror."""
 
 import contextlib
+from unittest.mock import Mock
 
 import pytest
 
@@ -51,6 +52,18 @@ def test_rank_makes_copies_only_while_the_script_leaves_room(monkeypatch, copies
             copies_bytes.clear()
             assert rank.train(1).covered
             assert (max(copies_bytes, default=0) >= LARGE_BYTES) == has_copies
+
+
+@pytest.mark.slow
+def test_free_memory_is_not_read_in_every_step(monkeypatch):
+    monkeypatch.setattr(uplink, "MEMORY_CHECK_S", 3600)
+    has_room = Mock(return_value=True)
+    monkeypatch.setattr(uplink, "has_room_for_copies", has_room)
+    with mirror_nodes("a") as nodes, Rank(nodes).start() as rank:
+        rank.train(1)
+        has_room.reset_mock()
+        assert rank.train(3).covered
+    has_room.assert_not_called()
 
 
 def test_idle_writer_releases_a_deleted_mirror():

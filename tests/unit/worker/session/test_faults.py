@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -37,6 +38,31 @@ def test_fault_fires_in_the_backward_pass(tmp_path: Path, monkeypatch: pytest.Mo
     output[0].sum().backward()
     assert len(signals) == 1
     assert "not injected: rank=0,step=99,at=gate. " in missed_faults(VARIABLE, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("", ["standstill", signal.SIGKILL]),
+        (",wait=no", [signal.SIGKILL]),
+        (",kind=stop", [signal.SIGSTOP]),
+    ],
+)
+def test_only_a_kill_waits_for_the_collectives_of_its_node(tmp_path, monkeypatch, options, expected):
+    events = []
+    monkeypatch.setattr(os, "kill", lambda _, number: events.append(number))
+    machine = SimpleNamespace(step_count=3, recovery_plan=None)
+    session = SimpleNamespace(
+        live=True, rank=0, worker=0, machine=machine, prepare_exit=lambda: events.append("standstill")
+    )
+    faults = Faults(read_faults(f'["rank=0,step=3,at=backward{options}"]'), tmp_path, session)
+    faults.begin_block()
+    try:
+        output = torch.nn.Linear(2, 2)(torch.ones(1, 2))
+    finally:
+        faults.end_block()
+    output.sum().backward()
+    assert events == expected
 
 
 def test_job_without_faults_has_no_warning(tmp_path: Path) -> None:

@@ -101,6 +101,8 @@ EXAMPLES: list[Any] = [
     {"b": 1, "a": 2},
     {1: "int", "1": "str", True and "t": 0, (1, 2): [3], None: 4, 1.5: 5, b"k": 6, frozenset({1}): 7},
     {"ü": 1, "\ud800": 2},
+    {"\ud83d\ude00": 1},
+    {"name": "\ud83d\ude00"},
     collections.OrderedDict([("z", 1), ("a", {2: 3})]),
     collections.defaultdict(list, {"a": [1]}),
     collections.defaultdict(int, {3: 1}),

@@ -251,6 +251,16 @@ def test_guarantee_ignores_only_the_xids_that_follow(status, has_peer_failed, co
     assert causes(job) == [cause]
 
 
+def test_guarantee_does_not_ignore_the_xids_if_every_victim_may_have_followed() -> None:
+    job = gpu_cluster({"s": 8})
+    for rank in (3, 4):
+        PEER_ERRORS["after_abort"](job, rank)
+    settle(job)
+    nodes = [{"node": "a", "notable": ["NVRM: Xid (PCI:0000:3b:00): 145, pid=7"]}]
+    job.past.append(Persist(kind="note", body={"about": "evidence", "incident": 1, "nodes": nodes}))
+    assert causes(job) == [Cause.HARDWARE]
+
+
 # ---- signals about a process ----
 
 

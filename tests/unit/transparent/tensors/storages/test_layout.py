@@ -72,6 +72,11 @@ def test_samples_are_evenly_spaced_bytes():
     check_samples(["cpu"])
 
 
+def test_device_with_only_empty_tensors_is_not_read():
+    blocks = [torch.empty(0, device="meta"), torch.ones(1, dtype=torch.uint8)]
+    assert readings.sample(blocks).values == [b"", b"\1"]
+
+
 @pytest.mark.usefixtures("either_implementation")
 def test_selection_follows_memory_that_moves_or_is_freed():
     moved, freed = torch.zeros(2, dtype=torch.uint8), torch.zeros(2, dtype=torch.uint8)
