@@ -1,4 +1,4 @@
-"""What a rank's segment says of a wait that outlasts its group's timeout."""
+"""A rank reports a wait that outlasts its group's timeout, and the controller decides when it expires."""
 
 from datetime import timedelta
 from types import SimpleNamespace

@@ -142,7 +142,7 @@ def test_scan_finds_a_missed_edit_and_no_later_one_is_missed(edit, too_long):
     assert run.restored() == run.variables and run.assumptions().constant == ()
 
 
-def test_history_near_the_allowance_is_not_checked_in_turns(monkeypatch):
+def test_allowance_for_checking_a_history_has_hysteresis(monkeypatch):
     data = Run().heap._walker.capture.bulk
     monkeypatch.setattr(data, "_step_s", lambda: 100.0)
     [history] = data.histories.tracked.values()

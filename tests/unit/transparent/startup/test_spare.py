@@ -1,4 +1,4 @@
-"""What a spare does when its wait for a rank ends."""
+"""A spare closes its drills before it exits, and guards the network before an early warm-up."""
 
 from unittest.mock import Mock, call
 

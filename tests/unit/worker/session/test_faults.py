@@ -22,18 +22,23 @@ MODELS = {
 }
 
 
+def run_forward(model, variable, folder, prepare_exit=lambda: None):
+    """Return the model's output in step 3 of rank 0, in a job that has the faults in `variable`."""
+    machine = SimpleNamespace(step_count=3, recovery_plan=None)
+    session = SimpleNamespace(live=True, rank=0, worker=0, machine=machine, prepare_exit=prepare_exit)
+    faults = Faults(read_faults(variable), folder, session)
+    faults.begin_block()
+    try:
+        return model(torch.ones(1, 2))
+    finally:
+        faults.end_block()
+
+
 @pytest.mark.parametrize("name", MODELS)
 def test_fault_fires_in_the_backward_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     signals = []
     monkeypatch.setattr(os, "kill", lambda _, number: signals.append(number))
-    machine = SimpleNamespace(step_count=3, recovery_plan=None)
-    session = SimpleNamespace(live=True, rank=0, worker=0, machine=machine, prepare_exit=lambda: None)
-    faults = Faults(read_faults(VARIABLE), tmp_path, session)
-    faults.begin_block()
-    try:
-        output = MODELS[name]()(torch.ones(1, 2))
-    finally:
-        faults.end_block()
+    output = run_forward(MODELS[name](), VARIABLE, tmp_path)
     assert not signals
     output[0].sum().backward()
     assert len(signals) == 1
@@ -51,16 +56,8 @@ def test_fault_fires_in_the_backward_pass(tmp_path: Path, monkeypatch: pytest.Mo
 def test_only_a_kill_waits_for_the_collectives_of_its_node(tmp_path, monkeypatch, options, expected):
     events = []
     monkeypatch.setattr(os, "kill", lambda _, number: events.append(number))
-    machine = SimpleNamespace(step_count=3, recovery_plan=None)
-    session = SimpleNamespace(
-        live=True, rank=0, worker=0, machine=machine, prepare_exit=lambda: events.append("standstill")
-    )
-    faults = Faults(read_faults(f'["rank=0,step=3,at=backward{options}"]'), tmp_path, session)
-    faults.begin_block()
-    try:
-        output = torch.nn.Linear(2, 2)(torch.ones(1, 2))
-    finally:
-        faults.end_block()
+    variable = f'["rank=0,step=3,at=backward{options}"]'
+    output = run_forward(torch.nn.Linear(2, 2), variable, tmp_path, lambda: events.append("standstill"))
     output.sum().backward()
     assert events == expected
 

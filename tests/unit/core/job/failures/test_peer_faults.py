@@ -79,6 +79,11 @@ def start_replacements(job: Job) -> None:
     raise AssertionError(job.log_text())
 
 
+def add_xid_to_evidence(job: Job, code: int) -> None:
+    nodes = [{"node": "a", "notable": [f"NVRM: Xid (PCI:0000:3b:00): {code}, pid=7"]}]
+    job.past.append(Persist(kind="note", body={"about": "evidence", "incident": 1, "nodes": nodes}))
+
+
 def causes(job: Job) -> list[Cause]:
     return [classify(record).cause for record in read_history(lines_of(job), job.now_s).failures]
 
@@ -246,8 +251,7 @@ def test_guarantee_ignores_only_the_xids_that_follow(status, has_peer_failed, co
     if has_peer_failed:
         fail(job, 4)
     settle(job)
-    nodes = [{"node": "a", "notable": [f"NVRM: Xid (PCI:0000:3b:00): {code}, pid=7"]}]
-    job.past.append(Persist(kind="note", body={"about": "evidence", "incident": 1, "nodes": nodes}))
+    add_xid_to_evidence(job, code)
     assert causes(job) == [cause]
 
 
@@ -256,8 +260,7 @@ def test_guarantee_does_not_ignore_the_xids_if_every_victim_may_have_followed() 
     for rank in (3, 4):
         PEER_ERRORS["after_abort"](job, rank)
     settle(job)
-    nodes = [{"node": "a", "notable": ["NVRM: Xid (PCI:0000:3b:00): 145, pid=7"]}]
-    job.past.append(Persist(kind="note", body={"about": "evidence", "incident": 1, "nodes": nodes}))
+    add_xid_to_evidence(job, 145)
     assert causes(job) == [Cause.HARDWARE]
 
 
