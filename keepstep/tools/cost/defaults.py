@@ -12,7 +12,7 @@ from keepstep.tools.cost.inputs import MINUTE_H, SECOND_H
 # benchmarks/fill_readme.py writes these three from benchmarks/published.json. The times are those added to a step.
 MIRRORED_ADDED_S = 0.0392
 REPLICATED_ADDED_S = 0.00971
-RECOVERY_STEPS = 3.67
+RECOVERY_STEPS = 3.4
 
 # A replacement runs the script's setup, which no benchmark of Keepstep can know.
 SETUP_H = 3 * MINUTE_H
