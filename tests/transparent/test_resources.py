@@ -15,6 +15,12 @@ from tests.transparent.harness.drills import Drills
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
+# gloo never ends an operation whose peer died in the middle of a message, so its group must stay.
+# With this test's small messages, that follows a few kills in a thousand.
+MAX_KEPT_GROUPS = 2
+FDS_PER_GROUP = 4
+THREADS_PER_GROUP = 3
+
 
 @pytest.mark.parametrize(("layout", "steps"), [("ddp", 1020), ("fsdp", 220)])
 def test_steps_leave_no_garbage(tmp_path: Path, layout: str, steps: int) -> None:
@@ -24,7 +30,7 @@ def test_steps_leave_no_garbage(tmp_path: Path, layout: str, steps: int) -> None
 
 
 def test_recoveries_leave_no_descriptors_or_threads(tmp_path: Path) -> None:
-    counts: list[tuple[int, int]] = []
+    counts: list[tuple[int, int, int]] = []
 
     def count(run_dir: Path) -> None:
         """Take the least counts of the survivor. It closes a generation's connections after HOLD_S."""
@@ -33,7 +39,8 @@ def test_recoveries_leave_no_descriptors_or_threads(tmp_path: Path) -> None:
         for _ in range(10):
             samples.append((survivor.num_fds(), survivor.num_threads()))
             time.sleep(0.2)
-        counts.append((min(fds for fds, _ in samples), min(threads for _, threads in samples)))
+        kept = (run_dir / "logs" / "worker-0.stderr").read_text().count("kept a group")
+        counts.append((min(fds for fds, _ in samples), min(threads for _, threads in samples), kept))
 
     # The collector is off from step 20, so nothing is freed by chance.
     measure = Call(20, count, pace_s=60.0)
@@ -43,5 +50,8 @@ def test_recoveries_leave_no_descriptors_or_threads(tmp_path: Path) -> None:
         tmp_path, JobDescription("resources.py", ["ddp", "130", "64"], timeout_s=550.0), plan
     )
     assert outcome.exit_code == 0 and not outcome.pending, outcome.describe()
-    (early_fds, early_threads), (late_fds, late_threads) = counts
-    assert late_fds <= early_fds and late_threads <= early_threads, counts
+    (early_fds, early_threads, early_kept), (late_fds, late_threads, late_kept) = counts
+    kept = late_kept - early_kept
+    assert kept <= MAX_KEPT_GROUPS, counts
+    assert late_fds <= early_fds + kept * FDS_PER_GROUP, counts
+    assert late_threads <= early_threads + kept * THREADS_PER_GROUP, counts

@@ -12,6 +12,9 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
+from keepstep.transparent.collectives.connections import link
+from keepstep.worker.process.forked_children import never_free
+
 LAYOUT, STEPS, WIDTH = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 EARLY_STEPS = 20
 
@@ -25,6 +28,12 @@ def garbage():
     return dict(kinds.most_common(30))
 
 
+def keep_group(group):
+    os.write(2, b"kept a group\n")
+    never_free(group)
+
+
+link.never_free = keep_group
 dist.init_process_group("gloo")
 with open(f"pid-{dist.get_rank()}", "w") as file:
     file.write(str(os.getpid()))
