@@ -30,9 +30,17 @@ def test_data_that_cannot_be_checked_at_every_step_is_named(tmp_path):
     assert "images could not be checked" in incident["unverified"] and not incident["bit_exact"]
 
 
-def test_a_large_array_that_another_process_could_write_changes_the_status(tmp_path):
-    job = JobDescription("rank_changes.py", ["shared"], environment={"TORCHDYNAMO_DISABLE": "1"})
+@pytest.mark.parametrize(
+    ("data", "reason"),
+    [
+        ("shared", "labels: it shares memory with a file or another process"),
+        ("images", "images could not be checked"),
+    ],
+    ids=["shared", "images"],
+)
+def test_large_data_that_a_restore_may_miss_changes_the_status(tmp_path, data, reason):
+    job = JobDescription("rank_changes.py", [data], environment={"TORCHDYNAMO_DISABLE": "1"})
     outcome = run_protected(tmp_path, job)
 
     verification = status_of(RunDirectory(outcome.run_dir))["verification"]
-    assert verification["census"] == "failed" and "labels could not be checked" in verification["reason"]
+    assert verification["census"] == "failed" and reason in verification["reason"], verification
