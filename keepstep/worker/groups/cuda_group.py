@@ -100,6 +100,7 @@ class NcclGroup:
         self._id = id(self)  # each launch needs it
         self.in_rendezvous = False
         self.rendezvous_count = 0
+        self.in_launch = False
         self.connecting = False
         self.needs_eager_setup = request.needs_eager_setup(gloo.size())
         self.has_batched_sends = False  # or other sends on the communicator of all ranks
@@ -363,6 +364,7 @@ class NcclGroup:
         with self._launching:
             self.setup_began_s = started_s
             self.connecting = may_connect
+            self.in_launch = True
             try:
                 self._fabric.check()
                 native = self._enqueue_calls(calls, grouped=grouped)
@@ -371,6 +373,7 @@ class NcclGroup:
                     raise CommunicatorSetupError(str(error)) from None
                 raise
             finally:
+                self.in_launch = False
                 self.connecting = False
         for call in calls:
             call.work.native, call.work.reached = native, reached

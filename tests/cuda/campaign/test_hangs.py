@@ -37,3 +37,13 @@ def test_hang_before_the_first_collective_of_a_recovery_ends_the_job(stub, tmp_p
     plan = HangPlan("fsdp", (Hang(RECURS, "sleep", "loader", 1),), "cuda")
     HangCampaign(plan, tmp_path / "job", totals, print).run()
     assert totals["identical"] == totals["faults"] == 1, totals
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("pattern", [IN_REPLACEMENT, RECURS])
+def test_hang_before_the_first_all_reduce_of_a_recovery_is_timed(stub, tmp_path, pattern):
+    """The all-gathers have created the communicator, and the peer blocks while NCCL connects the all-reduce."""
+    totals = Counter()
+    plan = HangPlan("fsdp", (Hang(pattern, "sleep", "validation", 1),), "cuda")
+    HangCampaign(plan, tmp_path / "job", totals, print).run()
+    assert totals["identical"] == totals["faults"] == 1, totals

@@ -27,6 +27,7 @@ from keepstep.worker.groups.cuda_group import NcclGroup
 
 COMMIT_BARRIER, NEW_GROUP = "the commit barrier", "new_group()"
 FIRST_CALL = "the first call"
+LAUNCH = "the launch of a collective"
 
 
 class Wait(NamedTuple):
@@ -105,6 +106,14 @@ class TimeoutClock:
             for key, inner in list(link.inners.items())
             if isinstance(inner, NcclGroup) and inner.in_rendezvous
         ]
+        # NCCL connects an algorithm in its first launch, which then waits for the members. PyTorch does not time that.
+        # A recovery's new communicators connect again, in operations that would have been timed under torchrun.
+        if not link.generation.fresh:
+            waits += [
+                Wait(key, LAUNCH, limit_of(key), (position, inner.setup_began_s))
+                for key, inner in list(link.inners.items())
+                if isinstance(inner, NcclGroup) and inner.in_launch and not inner.connecting
+            ]
         with self._log.lock:
             for channel in self._log.channels.values():
                 if (entry := channel.next_pending()) is None or (work := entry.work) is None:
