@@ -13,6 +13,7 @@ from typing import Any
 import torch.distributed as dist
 
 from keepstep.core.timeouts import Workload
+from keepstep.core.types import Generation
 from keepstep.core.worker.replay_plan import ReplayPlan
 from keepstep.transparent.collectives import Collectives, channels
 from keepstep.transparent.collectives.groups import LoggedGroup
@@ -121,10 +122,10 @@ class Cluster:
     def _create_world(self, rank: Rank) -> None:
         rank.world = rank.new_group(range(len(self.ranks)))
 
-    def _connect(self) -> Any:
+    def _connect(self) -> Generation:
         self._number += 1
-        generation = SimpleNamespace(
-            number=self._number, ranks=range(len(self.ranks)), rank_of=lambda one: one
+        generation = Generation(
+            number=self._number, ranks=tuple(range(len(self.ranks))), fresh=self._number == 0
         )
         for rank in self.ranks:
             rank.session.store = self._server.client(f"g{self._number}/")

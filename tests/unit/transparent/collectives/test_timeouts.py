@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from keepstep.core.timeouts import TimeoutEffect
+from keepstep.core.types import Generation
 from keepstep.transparent.collectives.connections import timeouts
 from keepstep.transparent.collectives.groups import GroupTable
 from keepstep.transparent.collectives.operations.log import CollectiveLog
@@ -31,9 +32,8 @@ class WaitingRank:
     def wait(self, duration_s):
         """Return the wait that has expired after this time, if any."""
         self.now_s += duration_s
-        return self.clock.expired(
-            SimpleNamespace(generation=SimpleNamespace(number=0), barriers=0, inners={})
-        )
+        generation = Generation(number=0, ranks=(0, 1, 2), fresh=True)
+        return self.clock.expired(SimpleNamespace(generation=generation, barriers=0, inners={}))
 
 
 @pytest.fixture
