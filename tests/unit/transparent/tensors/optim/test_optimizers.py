@@ -10,6 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from keepstep.transparent.tensors import install
 from keepstep.transparent.tensors.optim import optimizers
+from keepstep.worker.groups.gloo import keep_until_exit
 
 
 @pytest.fixture
@@ -22,6 +23,7 @@ def points(monkeypatch):
 @pytest.fixture
 def wrapped(points, monkeypatch):
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    keep_until_exit(dist.group.WORLD)  # the model outlives this fixture
     model = DistributedDataParallel(nn.Linear(3, 3))
     monkeypatch.setattr(optimizers, "with_wrappers", lambda: [model])
     yield model
