@@ -53,6 +53,7 @@ IN_OWN_TESTS = (
     "run",
     "controller",
     "agent",
+    "kill",
     "monitor",
     "dashboard",
     "report",

@@ -8,7 +8,6 @@ import json
 import os
 import re
 import shlex
-import signal
 import socket
 import subprocess
 import sys
@@ -122,7 +121,7 @@ class Installation:
         return next(worker["pid"] for worker in self.status(run_dir)["workers"] if worker["rank"] == rank)
 
     def kill_rank(self, run_dir: str, rank: int) -> None:
-        os.kill(self.pid_of(run_dir, rank), signal.SIGKILL)
+        self.run(f"keepstep kill --run {run_dir} --rank {rank}")
 
     def assert_one_exact_recovery(self, run_dir: str) -> None:
         [incident] = json.loads(self.run(f"keepstep incidents --run {run_dir} --json"))
