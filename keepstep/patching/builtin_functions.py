@@ -14,7 +14,7 @@ from collections.abc import Callable
 from types import BuiltinFunctionType
 from typing import Any
 
-# The words of a PyCFunctionObject, a PyMethodDef and a PyTypeObject, in 64-bit CPython 3.11 to 3.14.
+# The words of a PyCFunctionObject, a PyMethodDef and a PyTypeObject, in 64-bit CPython 3.11 to 3.15.
 _FunctionWords = ctypes.c_size_t * 7
 _TYPE, _DEFINITION, _SELF, _MODULE_NAME = 1, 2, 3, 4
 _DefinitionWords = ctypes.c_size_t * 4

@@ -76,6 +76,7 @@ CLASSES = {
     "weakref.ReferenceType": "does not own its target",
     "weakref.finalize": "clean-up of this process's objects",
     "_frozen_importlib.ModuleSpec": "the import machinery",
+    "builtins.lazy_import": "the import machinery",
     "typing._Final": "a type expression",
     "torch._ops.OperatorBase": "an operator and its dispatch cache",
     "torch._ops.OpOverloadPacket": "an operator and its dispatch cache",

@@ -1,12 +1,13 @@
 """The access that snapshots need to CPython's private memory layout: frames, generators, containers and text files.
 
-The offsets are those of 64-bit CPython 3.11 to 3.14 with a GIL. Call `why_frames_cannot_be_copied` first.
+The offsets are those of 64-bit CPython 3.11 to 3.15 with a GIL. Call `why_frames_cannot_be_copied` first.
 The layout of built-in functions is in `keepstep/patching/builtin_functions.py`, which has a self-test of its own.
 """
 
 from __future__ import annotations
 
 import contextvars
+import copy
 import ctypes
 import dis
 import functools
@@ -38,6 +39,8 @@ _UNCOUNTED, _INTEGER = (0 if _MINOR < 14 else 1), 3
 _RAW_INTEGER = "<tagged integer>"
 _OWNED_BY_C = 3
 _GENERATOR_EXCEPTION, _GENERATOR_STATE, _GENERATOR_FRAME = (48, 75, 80) if _MINOR == 11 else (40, 67, 72)
+# The states of a generator are numbered in the order created, suspended, running, finished.
+_GENERATOR_RUNNING = 0 if _MINOR < 15 else 4
 _ITEMS = _DICT_VERSION = 24  # PyListObject.ob_item, PyDictObject.ma_version_tag or _ma_watcher_tag
 _TUPLE_HASH, _TUPLE_ITEMS = 24, (24 if _MINOR < 14 else 32)
 _SET_FILL, _SET_MASK, _SET_TABLE, _SET_FINGER, _SET_SMALL_TABLE, _SET_SMALL_SLOTS = 16, 32, 40, 56, 64, 8
@@ -54,9 +57,12 @@ _NO_SUCCESSOR = frozenset(
     | {"JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT"}
 )
 _CALLS = frozenset({"CALL", "CALL_KW", "CALL_FUNCTION_EX"})
+_INDEXED_TYPES = (list, tuple, str, bytes)  # those with `_tp_iteritem`
 
 #: Whether `gc.get_referents` omits the values of a dict that shares them with an instance.
 DICTS_HIDE_VALUES = _MINOR >= 13
+#: The number of slots that a `for` loop or a `yield from` takes. See `with_iterators`.
+LOOP_SLOTS = 1 if _MINOR < 15 else 2
 #: Stands for a slot that holds no object.
 EMPTY: Any = type("Empty", (), {"__slots__": ()})()
 
@@ -315,7 +321,7 @@ def are_entries_of(entries: bytes, items: list[Any]) -> bool:
 
 # ---- dict versions ------------------------------------------------------------------------------
 
-# Python 3.14 has no version tag, but leaves bits 12 to 63 of its word unused. A dict watcher counts writes there:
+# From 3.14 on, a dict has no version tag, but leaves bits 12 to 63 of its word unused. A dict watcher counts writes there:
 #
 #     int count_write(int event, PyDictObject *dict, ...) { dict->_ma_watcher_tag += 1 << 12; return 0; }
 #
@@ -595,16 +601,35 @@ def _frame_data(frame: types.FrameType) -> int:
 def _read_slot(address: int) -> Any:
     if not (bits := _word(address).value) & _UNCOUNTED:
         return _object.from_address(address).value if bits else EMPTY
-    if bits & _INTEGER == _INTEGER:  # the instruction that an exception handler was entered from
+    if bits & _INTEGER == _INTEGER:  # a loop's index, or where an exception handler was entered from
         return _RAW_INTEGER, bits
     return EMPTY if bits == _UNCOUNTED else ctypes.cast(bits - _UNCOUNTED, _object).value
+
+
+def _is_raw_integer(value: Any) -> bool:
+    return type(value) is tuple and len(value) == 2 and type(value[0]) is str and value[0] == _RAW_INTEGER
+
+
+def with_iterators(slots: list[Any]) -> list[Any]:
+    """Give each loop in a copy of a frame's slots an iterator, and return that list.
+
+    From Python 3.15 on, a loop has two slots. Most hold an iterator and nothing. A loop over a built-in sequence holds
+    that sequence and an index instead. The interpreter accepts either form, so snapshots need only the first.
+    """
+    for place in range(1, len(slots)) if LOOP_SLOTS == 2 else ():
+        # The integer of an exception handler follows an exception, None or a context manager.
+        if _is_raw_integer(slots[place]) and any(type(slots[place - 1]) is cls for cls in _INDEXED_TYPES):
+            iterator = iter(slots[place - 1])
+            iterator.__setstate__(slots[place][1] >> _INTEGER.bit_length())
+            slots[place - 1 : place + 1] = iterator, EMPTY
+    return slots
 
 
 def _write_slot(address: int, value: Any, *, initialized: bool = True) -> None:
     old = _word(address).value if initialized else 0
     if value is EMPTY:
         bits = _UNCOUNTED
-    elif type(value) is tuple and len(value) == 2 and type(value[0]) is str and value[0] == _RAW_INTEGER:
+    elif _is_raw_integer(value):
         bits = value[1]
     elif _UNCOUNTED and _api("PyUnstable_IsImmortal", ctypes.c_int, _SIZE)(id(value)):
         bits = id(value) | _UNCOUNTED  # the interpreter recognizes None, True and False only with the tag
@@ -694,14 +719,14 @@ def _generator_state(generator: object) -> ctypes.c_int8:
 
 
 def generator_is_finished(generator: object) -> bool:
-    return _generator_state(generator).value > 0
+    return _generator_state(generator).value > _GENERATOR_RUNNING
 
 
 def read_generator(generator: Any) -> tuple[dict[str, Any], tuple[int, int], list[Any]]:
     """Return the globals, position and values of a generator that is neither running nor finished."""
     frame = id(generator) + _GENERATOR_FRAME
     where = _generator_state(generator).value, _word(frame + _INSTRUCTION).value - id(generator.gi_code)
-    slots = map(_read_slot, _used_slots(frame))
+    slots = with_iterators(list(map(_read_slot, _used_slots(frame))))
     return _read(frame + _GLOBALS), where, [_read(id(generator) + _GENERATOR_EXCEPTION), *slots]
 
 
@@ -709,7 +734,8 @@ def blank_generator(code: types.CodeType, namespace: dict[str, Any]) -> Any:
     """Return a generator of `code` for `write_generator`. None of its body runs."""
     function = types.FunctionType(code, namespace, closure=tuple(types.CellType() for _ in code.co_freevars))
     keywords = code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount]
-    return function(*[None] * code.co_argcount, **dict.fromkeys(keywords))
+    # From 3.15 on, a generator expression starts to iterate over its argument when it is created.
+    return function(*[()] * code.co_argcount, **dict.fromkeys(keywords))
 
 
 def write_generator(generator: Any, where: tuple[int, int], values: Sequence[object]) -> None:
@@ -759,15 +785,15 @@ def set_read_ahead(file: io.TextIOWrapper[Any], unread: str, decoder_state: obje
 def why_build_is_unsupported() -> str | None:
     """Return why the offsets do not apply to this interpreter, or None. Reads no memory."""
     name, version = sys.implementation.name, sys.version_info
-    if name != "cpython" or not (3, 11) <= version[:2] <= (3, 14):
-        return f"transparent mode needs CPython 3.11 to 3.14, and this is {name} {version[0]}.{version[1]}"
+    if name != "cpython" or not (3, 11) <= version[:2] <= (3, 15):
+        return f"transparent mode needs CPython 3.11 to 3.15, and this is {name} {version[0]}.{version[1]}"
     if sysconfig.get_config_var("Py_GIL_DISABLED"):
         return "transparent mode does not support free-threaded builds of Python"
     if sys.maxsize < 1 << 32:
         return "transparent mode does not support 32-bit builds of Python"
     if object.__basicsize__ != 2 * _WORD or hasattr(sys, "gettotalrefcount"):
         return "transparent mode does not support debug builds of Python"
-    if version[:2] == (3, 14) and (machine := os.uname().machine) not in _COUNT_WRITE:
+    if version[:2] >= (3, 14) and (machine := os.uname().machine) not in _COUNT_WRITE:
         return f"transparent mode needs Python 3.13 or earlier on {machine}"
     return None
 
@@ -780,6 +806,7 @@ def why_frames_cannot_be_copied() -> str | None:
     for check in (
         _check_containers,
         _check_generators,
+        _check_loops,
         _check_frames,
         _check_text_files,
         _check_caches,
@@ -838,11 +865,21 @@ def _check_generators() -> bool:
     if _word(id(original) + _GENERATOR_EXCEPTION).value not in map(id, gc.get_referents(original)):
         return False
     namespace, where, values = read_generator(original)
-    if where[0] >= 0 or not 0 < where[1] < sys.getsizeof(original.gi_code):
+    if where[0] >= _GENERATOR_RUNNING or not 0 < where[1] < sys.getsizeof(original.gi_code):
         return False
     clone = blank_generator(original.gi_code, namespace)
     write_generator(clone, where, values)
     return list(clone) == list(original) == [first + 1] and generator_is_finished(clone)
+
+
+def _check_loops() -> bool:
+    for sequence in ([1, 2, 3], (1, 2, 3), "abc", b"abc"):
+        original = (item for item in sequence)
+        next(original)
+        values = read_generator(original)[2]
+        if list(copy.copy(values[-LOOP_SLOTS])) != list(sequence[1:]):
+            return False
+    return True
 
 
 def _check_frames() -> bool:

@@ -6,6 +6,7 @@ import functools
 import importlib
 import os
 import sys
+import types
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any, TypeVar
@@ -27,6 +28,8 @@ _LIBRARIES = frozenset(
 )
 _IMMUTABLE_TYPE = 1 << 8  # Py_TPFLAGS_IMMUTABLETYPE
 _module_name, _qualified_name = vars(type)["__module__"].__get__, vars(type)["__qualname__"].__get__
+#: The type of a global that Python 3.15's `lazy import` has bound, until its first use.
+LAZY_IMPORT = getattr(types, "LazyImportType", None)
 #: The paths of the user's files whose globals a snapshot has held, although they are no imported modules.
 loaded_files: set[str] = set()
 
@@ -113,7 +116,7 @@ def find(module: object, qualname: str) -> Any:
         found = namespace_of(found).get(name, EMPTY)
         if type(found) in (staticmethod, classmethod):
             found = found.__func__
-    return found
+    return EMPTY if type(found) is LAZY_IMPORT else found
 
 
 def load(module: str, qualname: str = "") -> Any:

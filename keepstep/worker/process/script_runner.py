@@ -95,7 +95,9 @@ def run(command: Sequence[str], *, on_end: Callable[[bool], None] = lambda succe
         print(f"{command[0]}: can't open file {words[0]!r}: {error}", file=sys.stderr)
         on_end(False)
         sys.exit(CANNOT_OPEN)
-    vars(main).update(__file__=script, __cached__=None, __loader__=SourceFileLoader("__main__", script))
+    vars(main).update(__file__=script, __loader__=SourceFileLoader("__main__", script))
+    if sys.version_info < (3, 15):
+        vars(main).update(__cached__=None)
     sys.argv = words
     _set_first_path(os.path.dirname(os.path.realpath(script)))
     _guarded(lambda: _execute(source, script, main), on_end)

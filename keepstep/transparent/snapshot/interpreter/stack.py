@@ -149,7 +149,7 @@ class Stack:
                 if blocked
                 else cpython.read_slots(frame, count)
             )
-            values = dict(zip(call.slots, slots, strict=True))
+            values = dict(zip(call.slots, cpython.with_iterators(slots), strict=True))
             values.update({name: self._if_needed(values[name]) for name in call.dead})
             scopes[label] = Scope(frame.f_code.co_qualname, values)
         return scopes
@@ -196,7 +196,7 @@ class Stack:
         if at.pending is None:
             return True
         if at.instruction.opname in ("FOR_ITER", "SEND"):
-            iterator = cpython.read_slots(frame, 1, len(at.variables) + at.pending - 1)[0]
+            iterator = cpython.read_slots(frame, 1, len(at.variables) + at.pending - cpython.LOOP_SLOTS)[0]
             if type(iterator) is _CALL_ITERATOR:
                 return type(gc.get_referents(iterator)[0]) not in (FunctionType, MethodType)
             return type(iterator) is not GeneratorType and layout_of(type(iterator)) is None

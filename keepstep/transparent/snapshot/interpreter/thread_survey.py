@@ -18,7 +18,7 @@ import threading
 import weakref
 from array import array
 from collections import deque
-from collections.abc import Callable, Collection, Hashable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from types import CodeType, CoroutineType, FrameType, FunctionType, GeneratorType, MethodType
 from typing import Any
@@ -187,7 +187,7 @@ class ThreadSurvey:
         self._root = 0
         self._signature: object = None
         self._age = 0  # in captures since the signature has changed
-        self._places: dict[Hashable, _Place] = {}
+        self._places: dict[tuple[object, ...], _Place] = {}
         # A replacement's setup leaves these threads with the same results.
         self._spent_in_setup: weakref.WeakValueDictionary[int, threading.Thread] | None = None
         # A prefetcher's thread ends before its epoch does. Protection must not return for the rest of each epoch, when

@@ -198,6 +198,11 @@ def _quietly(function: Any, *arguments: object) -> Any:
         filters.remove(_IGNORE_DEPRECATION)
 
 
+def _padded(parts: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return all six parts of a result of `__reduce__`, of which the last four are optional."""
+    return (*parts, None, None, None, None)[:6]
+
+
 def _is_bulky(value: object, depth: int = 0) -> bool:
     if type(value) in (str, bytes):
         return len(value) > _MAX_REDUCED_BYTES  # type: ignore[arg-type]
@@ -215,7 +220,7 @@ def serializes_part(owner: Any, part: object) -> bool:
     if is_pickled_from(type(owner), others):
         return False
     try:
-        _, arguments, state = (*_reduce(owner), None)[:3]
+        arguments, state = _padded(_reduce(owner))[1:3]
     except Exception:  # the part stays a problem
         return False
     stored = [*arguments, state, *(gc.get_referents(state) if type(state) in (tuple, dict) else ())]
@@ -244,6 +249,8 @@ def _importable(obj: Any, name: str | None = None) -> Description | None:
         owner = getattr(obj, "__self__", None)
         modules.insert(0, owner.__name__ if type(owner) is ModuleType else "")
         modules.insert(0, getattr(obj, "__module__", ""))
+    elif type_name(cls) == "builtins.sentinel":  # such as `dataclasses.MISSING` from Python 3.15 on
+        modules.insert(0, obj.__module__)
     for module in modules:
         for candidate in names:
             if type(candidate) is str and candidate and find(module, candidate) is obj:
@@ -308,7 +315,7 @@ class Reduced(ObjectKind):
     @staticmethod
     def _describe_parts(obj: Any, parts: tuple[Any, ...], capture: CaptureContext) -> Description:
         name = type_name(type(obj))
-        function, arguments, state, items, pairs, setter = (*parts, None, None, None, None)[:6]
+        function, arguments, state, items, pairs, setter = _padded(parts)
         if function is getattr and type(arguments[0]).__name__.startswith(("PyCapsule", "pybind11_detail")):
             return process_local(obj, arguments[1])  # a function of a pybind11 module
         if function is getattr and name.startswith("builtins."):

@@ -18,7 +18,9 @@ from types import (
 )
 from typing import Any
 
+from keepstep.transparent.snapshot.kinds.base import UNREAD
 from keepstep.transparent.snapshot.modules import (
+    LAZY_IMPORT,
     is_user_file,
     is_user_namespace,
     module_of,
@@ -64,10 +66,13 @@ def without_wrappers(namespace: Any) -> dict[str, Any]:
 
 
 def module_variables(namespace: dict[str, Any]) -> dict[str, Any]:
-    """Return the globals apart from submodules, which belong to the import system."""
+    """Return the globals apart from submodules, which belong to the import system.
+
+    A lazy import that nothing has used yet is UNREAD. A replacement keeps its own, which it may have resolved.
+    """
     prefix = f"{namespace.get('__name__')}."
     return {
-        name: value
+        name: UNREAD if type(value) is LAZY_IMPORT else value
         for name, value in list(namespace.items())
         if type(name) is str
         and not (name[:1] == "_" and _FOREIGN_NAME.match(name))

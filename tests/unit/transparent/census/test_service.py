@@ -114,6 +114,16 @@ def test_changing_state_is_adopted_at_the_second_commit_point(rank, source, chan
     assert rank.reports == [(True, "")]
 
 
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15")
+def test_first_use_of_a_lazy_import_leaves_the_job_verified(rank):
+    rank.install("def double(x): return 2 * x", name="helpers")
+    library = rank.install("lazy import colorsys, wave\nlazy from helpers import double")
+    rank.commit()
+    exec("double(colorsys.ONE_THIRD)", vars(library))
+    rank.commit(3)
+    assert rank.reports == [(True, "")]
+
+
 def test_lock_of_a_first_progress_bar_is_not_adopted(rank, monkeypatch):
     monkeypatch.delattr("tqdm.tqdm._lock", raising=False)
     library = rank.install("import tqdm\nclass Bar(tqdm.tqdm): pass")

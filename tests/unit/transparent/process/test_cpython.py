@@ -28,7 +28,7 @@ def test_self_test_passes_without_site_packages(python):
 @pytest.mark.parametrize(
     ("owner", "name", "value", "reason"),
     [
-        (sys, "version_info", (3, 15, 0), "this is cpython 3.15"),
+        (sys, "version_info", (3, 16, 0), "this is cpython 3.16"),
         (sysconfig, "get_config_var", lambda name: 1, "free-threaded"),
         (sys, "maxsize", 2**31 - 1, "32-bit"),
     ],

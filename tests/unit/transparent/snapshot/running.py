@@ -27,7 +27,7 @@ def _interpreter(version):
     return pytest.param(found, id=version, marks=marks)
 
 
-PYTHONS = [_interpreter(version) for version in ("3.11", "3.12", "3.13", "3.14")]
+PYTHONS = [_interpreter(version) for version in ("3.11", "3.12", "3.13", "3.14", "3.15")]
 
 
 def write_script(folder, source):

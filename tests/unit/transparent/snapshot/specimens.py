@@ -529,8 +529,8 @@ NUMPY_UNCOPYABLE = """
     np.arange(3).flags
     np.arange(3).flat
     np.ndenumerate(np.arange(3))
-    torch.jit.script(torch.nn.ReLU())._c
-    torch.jit.trace(lambda x: x + 1, torch.ones(1))
+    torch.jit._script.script(torch.nn.ReLU())._c
+    torch.jit._trace.trace(lambda x: x + 1, torch.ones(1))
     __import__("tokenizers").Tokenizer(__import__("tokenizers").models.BPE())
     np.frompyfunc(abs, 1, 1)
     np.busdaycalendar()

@@ -3,7 +3,6 @@
 import ast
 import collections
 import functools
-import itertools
 import mmap
 import random
 import re
@@ -501,11 +500,11 @@ def test_iterator():
 
 
 def test_reduced_object_with_items_and_pairs():
-    class Filled(itertools.count):
+    class Filled(enumerate):
         def __reduce_ex__(self, protocol):
             return print, ("first", "second"), "state", iter(["item"]), iter([("key", "value")])
 
-    captured = Captured(Filled())
+    captured = Captured(Filled(()))
     children = fields.ReducedChildren.of(captured.node)
     assert (children.state, children.arguments) == ("state", ["first", "second"])
     assert fields.BoxChildren.of(captured.at(children.items)).items == ["item"]

@@ -54,7 +54,7 @@ class Counting(torch.nn.Module):
         return self.count, sum(self.seen), float(self.total), float(self.sum)
 
 
-scripted = torch.jit.script(Counting())
+scripted = torch.jit._script.script(Counting())
 nodes, tokens = [get_gradient_edge(first).node], shard(9)
 nodes[0].register_hook(counting("from the start"))
 first.register_post_accumulate_grad_hook(scaling(2))
