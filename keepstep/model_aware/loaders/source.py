@@ -32,6 +32,9 @@ REPLAY_COST = (
     "See docs/guides/model-aware/data-loading.md for sources that resume directly."
 )
 
+# Where a Hugging Face stream keeps what `load_state_dict` got. From datasets 5.3 on, the next iteration clears it.
+_LOADED_STATE = "_starting_state_dict"
+
 Attribute = tuple[int, str]  # index of the component, attribute name
 
 
@@ -71,7 +74,7 @@ class IterableSource:
             for index, component in enumerate(self.components)
             if not is_torch_loader(component) and not is_instance(component, "tqdm", "tqdm")
             for name, value in attributes(component).items()
-            if value is None or type(value) in (int, bool) or name == "_starting_state_dict"
+            if value is None or type(value) in (int, bool) or name == _LOADED_STATE
         }
         self._leftovers: dict[Attribute, Any] = {}
         self._iterator: Any = None
@@ -148,6 +151,7 @@ class IterableSource:
             "saved": saved,
             "checkpoint": checkpoint,
             "counters": counters,
+            "cleared": [key for key, value in self._changed().items() if value is None],
             "generators": self.generator_state(),
         }
 
@@ -160,6 +164,10 @@ class IterableSource:
         for key, value in state["counters"].items():
             if type(self._initial.get(key)) is int:
                 self._assign(key, value)
+        cleared = state.get("cleared", ())  # releases up to 0.6.0 have stored none
+        for key, initial in self._initial.items():
+            if key[1] == _LOADED_STATE:
+                self._assign(key, None if key in cleared else initial)
         self.load_generator_state(state["generators"])
 
     def generator_state(self) -> bytes:
