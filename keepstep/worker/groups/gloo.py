@@ -41,6 +41,7 @@ import torch.distributed as dist
 
 from keepstep import clock
 from keepstep.core.open_files import FILES_PER_PEER
+from keepstep.system.paths import exists
 from keepstep.worker.process.forked_children import keep_in_forks
 from keepstep.worker.process.priority import batch_threads
 from keepstep.worker.process.torch_internals import BEFORE_2_13
@@ -384,6 +385,7 @@ def keep_until_exit(group: object) -> None:
     while holding the GIL, which deadlocks if one of them still needs the GIL to release its last operation.
     """
     atexit.register(lambda _group: wait_until_idle(), group)
+    keep_in_forks(group)  # a child of `multiprocessing` clears the exit hooks
 
 
 def wait_until_idle() -> None:
@@ -409,7 +411,7 @@ def threads_are_idle() -> bool:
 def thread_states() -> dict[str, tuple[str, str]]:
     """Return each gloo thread's state and, for those that run collectives, its voluntary context switches."""
     found = {}
-    for task in TASKS.iterdir() if TASKS.exists() else ():
+    for task in TASKS.iterdir() if exists(TASKS) else ():
         try:
             if (name := (task / "comm").read_text().strip()) in (WORKER_THREAD, EVENT_LOOP_THREAD):
                 status = dict(line.split(":\t", 1) for line in (task / "status").read_text().splitlines())

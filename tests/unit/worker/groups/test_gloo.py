@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import faulthandler
 import gc
+import multiprocessing
 import os
 import queue
 import random
@@ -212,6 +213,20 @@ def test_forked_child_does_not_free_inherited_groups() -> None:
         assert os.waitpid(child, 0)[1] == 0
     finally:
         gc.enable()
+
+
+def test_forked_process_does_not_free_a_group_that_is_kept_until_the_exit() -> None:
+    """From Python 3.13 on, a child of `multiprocessing` clears the exit hooks, and with them their arguments."""
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    gloo.keep_until_exit(dist.group.WORLD)
+    dist.destroy_process_group()
+    child = multiprocessing.get_context("fork").Process()
+    child.start()
+    try:
+        child.join(20)
+        assert child.exitcode == 0
+    finally:
+        child.kill()
 
 
 def wait_and_detach(group: ElasticGroup, work: Any, waits_in: str) -> None:
