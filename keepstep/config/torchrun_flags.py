@@ -23,6 +23,9 @@ WITHOUT_EFFECT: Mapping[str, str] = {
     "logs_specs": "use --log-dir, --tee and --redirects",
     "duplicate_stdout_filters": "filter the files under the run directory's logs/",
     "duplicate_stderr_filters": "filter the files under the run directory's logs/",
+    "log_line_prefix_template": "the prefix of a rank's lines is fixed",
+    "exit_barrier_timeout": "the controller ends the job when all ranks have exited",
+    "print_completion": "it describes torchrun's command line",
 }
 
 # Rendezvous flags, which a single-node job ignores.
