@@ -68,9 +68,15 @@ def measure(count: int, path: Path) -> None:
     shard = torch.zeros(4096, device="cuda")
     whole = torch.zeros(len(shard) * dist.get_world_size(), device="cuda")
     scalar = torch.zeros(1, device="cuda")
+
+    def async_all_gather() -> None:
+        work = dist.all_gather_into_tensor(whole, shard, async_op=True)
+        assert work is not None
+        work.wait()
+
     collectives: dict[str, Callable[[], object]] = {
         "all_reduce": lambda: dist.all_reduce(shard),
-        "async_all_gather": lambda: dist.all_gather_into_tensor(whole, shard, async_op=True).wait(),
+        "async_all_gather": async_all_gather,
         "reduce_scatter": lambda: dist.reduce_scatter_tensor(shard, whole),
         "scalar_all_reduce": lambda: dist.all_reduce(scalar),  # its result is recorded for warm-ups
     }

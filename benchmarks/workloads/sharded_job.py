@@ -62,7 +62,9 @@ class AsyncSaves:
 
     def __init__(self, folder: Path, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         self._folder, self._model, self._optimizer = folder, model, optimizer
-        self._group = dist.new_group(backend="gloo")  # its collectives run beside those of training
+        group = dist.new_group(backend="gloo")  # its collectives run beside those of training
+        assert isinstance(group, dist.ProcessGroup)
+        self._group = group
         self._running: Any = None
 
     def save(self, step: int) -> None:

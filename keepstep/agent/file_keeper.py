@@ -13,6 +13,7 @@ from keepstep.agent.workers.runtime_dirs import ATTEMPTS, RuntimeDirs
 from keepstep.agent.workers.server import WorkerSocket
 from keepstep.core.events import Event, SelfCheckFailed, SelfCheckPassed
 from keepstep.core.failure_reports import NODE_FILES
+from keepstep.system.paths import exists
 
 CHECK_INTERVAL_S = 1.0
 
@@ -41,7 +42,7 @@ class FileKeeper:
         """Check until cancelled."""
         while True:
             with contextlib.suppress(OSError):  # workers can use the abstract address meanwhile
-                if self.restore() and not socket.path.exists():
+                if self.restore() and not exists(socket.path):
                     await socket.open_path()
             await tick(CHECK_INTERVAL_S)
 

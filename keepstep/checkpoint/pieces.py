@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -138,8 +139,11 @@ def locate(whole: Tensor, shape: Sequence[int], rank: int | None = None) -> Shar
     coordinate = mesh.get_coordinate() if rank is None else _coordinate(rank, ranks, mesh.shape)
     if coordinate is None:
         return None
-    offsets, sizes = [0] * len(spec.shape), list(spec.shape)
-    splits = [(at, one) for at, one in enumerate(spec.placements) if not one.is_replicate()]
+    offsets = [0] * len(spec.shape)
+    sizes: list[int] = list(spec.shape)
+    splits: list[tuple[int, Any]] = [
+        (at, one) for at, one in enumerate(spec.placements) if not one.is_replicate()
+    ]
     strided = [(at, one) for at, one in splits if hasattr(one, "split_factor")]
     for at, one in strided:  # FSDP over tensor parallelism: it splits what the later dimensions leave
         if one.split_factor != math.prod(
@@ -151,7 +155,7 @@ def locate(whole: Tensor, shape: Sequence[int], rank: int | None = None) -> Shar
         start = min(chunk * coordinate[at], sizes[one.dim])
         offsets[one.dim] += start
         sizes[one.dim] = min(chunk, sizes[one.dim] - start)
-    if sizes != list(shape) and (math.prod(sizes) or math.prod(shape)):
+    if sizes != list(shape) and (all(sizes) or all(shape)):
         return None
     return ShardPosition(tuple(spec.shape), tuple(offsets), min(ranks))
 

@@ -22,6 +22,7 @@ from keepstep.client.job import Job, RemoteJob, RequestFailed, fetch
 from keepstep.client.views.incident import format_incident
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
+from keepstep.system.paths import is_dir
 
 MAX_NODE_ARCHIVE_BYTES = 32 << 20
 NODE_TIMEOUT_S = 30.0
@@ -66,9 +67,7 @@ class _Collector:
         reports = (incident.get("gathered") or {}).get("nodes") or []
         self._node_reports = {str(node["node"]): node for node in reports}
         here = None if isinstance(run, RemoteJob) else bundle.incident_folder(run.path, self._number)
-        local = (
-            [folder.name for folder in here.iterdir() if folder.is_dir()] if here and here.is_dir() else []
-        )
+        local = [folder.name for folder in here.iterdir() if is_dir(folder)] if here and is_dir(here) else []
         self._node_names = list(dict.fromkeys([*(str(node["node"]) for node in reports), *sorted(local)]))
 
     def parts(self) -> Iterator[tuple[str, bytes, float]]:

@@ -25,6 +25,7 @@ from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.rundir import AccessDeniedError, Address, RunDirectory, newest_run, refresh_names
 from keepstep.ledger.status import past_status
 from keepstep.ledger.store import LedgerEntry, StoredEntries
+from keepstep.system.paths import is_dir, is_file
 
 REQUEST_TIMEOUT_S = 5.0
 MAX_RESPONSE_BYTES = 64 << 20
@@ -70,12 +71,12 @@ def find_run(argument: str | None, option: str | None, *, include_agent_only: bo
         return newest_run(include_agent_only=include_agent_only)
     run = RunDirectory(Path(named))
     refresh_names(run.path)
-    if not run.path.is_dir():
+    if not is_dir(run.path):
         raise UsageError(why_not_started(run) or f"there is no run directory {named}")
     if include_agent_only and run.is_agent_only:
         return run
     run = run.latest()
-    if not run.ledger.is_file():
+    if not is_file(run.ledger):
         if (why := why_not_started(run)) is not None:
             raise UsageError(why)
         from keepstep.agent.control.failover import read_controller_move

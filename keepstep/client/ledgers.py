@@ -19,6 +19,7 @@ from keepstep.inputs.messages import quoted
 from keepstep.inputs.times import readings
 from keepstep.ledger.rundir import AccessDeniedError, RunDirectory
 from keepstep.ledger.store import ChainVerification, LedgerEntry, LedgerReader
+from keepstep.system.paths import exists, is_dir, is_file
 
 NAME = "ledger.sqlite"
 
@@ -50,7 +51,7 @@ def parse_date(text: str, option: str) -> float:
 
 def ledger_at(path: Path) -> Path:
     """Return the ledger file for a path that is either a ledger or a run directory."""
-    return path / NAME if path.is_dir() else path
+    return path / NAME if is_dir(path) else path
 
 
 def find(places: Iterable[Path]) -> list[Path]:
@@ -60,11 +61,11 @@ def find(places: Iterable[Path]) -> list[Path]:
     """
     found: list[Path] = []
     for place in places:
-        below = _below(place) if place.is_dir() else [place]
-        if not below or not below[0].exists():
+        below = _below(place) if is_dir(place) else [place]
+        if not below or not exists(below[0]):
             raise UsageError(f"there is no ledger at {place}")
         found += below
-        if place.name == NAME and place.is_file():
+        if place.name == NAME and is_file(place):
             found.append(RunDirectory(place.parent).latest().ledger)
     return list(dict.fromkeys(found))
 
@@ -122,7 +123,7 @@ def history_of(
 
 def size_bytes(path: Path) -> int:
     """Return a ledger's size, which is the unit of progress in `read_all`."""
-    return path.stat().st_size if path.exists() else 0
+    return path.stat().st_size if exists(path) else 0
 
 
 def read_all(

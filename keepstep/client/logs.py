@@ -20,6 +20,7 @@ from keepstep.client.clocks import Corrector
 from keepstep.client.job import Job, RequestFailed, fetch
 from keepstep.ledger.rundir import AccessDeniedError, RunDirectory
 from keepstep.ledger.store import LedgerReader
+from keepstep.system.paths import exists
 
 REQUEST_TIMEOUT_S = 20.0
 MAX_RESPONSE_BYTES = 16 << 20
@@ -33,7 +34,7 @@ def from_files(run_dir: Path, query: Query) -> Read:
     """Return a reader for the local log files. Raises AccessDeniedError if they are not readable by this user."""
     logs = run_dir / "logs"
     for path in (logs, *logs.glob("worker-*.std*")):
-        if path.exists() and not os.access(path, os.R_OK):
+        if exists(path) and not os.access(path, os.R_OK):
             raise AccessDeniedError(path)
     return lambda cursors: read_batch(run_dir, query, cursors)
 
@@ -74,7 +75,7 @@ def saved_tails(run: RunDirectory, query: Query) -> list[LogStream]:
     return [
         LogStream(node, _from_last_lines(path, query))
         for node in remote
-        if (path := run.log_tail_path(node)).exists()
+        if exists(path := run.log_tail_path(node))
     ]
 
 

@@ -21,6 +21,7 @@ from keepstep.errors import UsageError
 from keepstep.inputs.documents import parse_json
 from keepstep.inputs.files import read_text
 from keepstep.ledger.rundir import DEFAULT_PARENT, AccessDeniedError, RunDirectory, newest_run
+from keepstep.system.paths import exists, is_dir, is_file
 
 SAVED_FOLDER = "net"
 TURN_ON = "start the job with --net-monitor, or run `keepstep monitor` on each host"
@@ -54,7 +55,7 @@ def find_monitored_run(named: str | None) -> RunDirectory:
 
 def _is_monitor(run: RunDirectory) -> bool:
     try:
-        return (run.path / SAVED_FOLDER).is_dir() or run.address_file.is_file()
+        return is_dir(run.path / SAVED_FOLDER) or is_file(run.address_file)
     except PermissionError:
         return False
 
@@ -77,12 +78,12 @@ def network_document(job: Job, name: str) -> Document:
     except NoSuchRoute:
         raise MonitorOffError(f"the fleet monitor of {job} is off: {TURN_ON}") from None
     except (RequestFailed, AccessDeniedError) as error:
-        if isinstance(job, RemoteJob) or not _saved_file(job, name).exists():
+        if isinstance(job, RemoteJob) or not exists(_saved_file(job, name)):
             raise
         silence = str(error)
     assert isinstance(job, RunDirectory)
     file = _saved_file(job, name)
-    if not file.exists():
+    if not exists(file):
         raise MonitorOffError(
             f"{job} has no network measurements: its fleet monitor was off, or stopped before it saved any; "
             f"to turn it on, {TURN_ON}"

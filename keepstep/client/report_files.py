@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.errors import UsageError
+from keepstep.system.paths import is_dir
 
 _BATCH_LINES = 256
 
@@ -53,7 +54,7 @@ class ReportFiles:
 def check_node_dirs(node_dirs: Iterable[Path]) -> None:
     """Raise UsageError unless each value of --reports is a run directory."""
     for folder in node_dirs:
-        if not (folder / "reports").is_dir():
+        if not is_dir(folder / "reports"):
             raise UsageError(f"--reports {folder}: not a run directory, because it has no reports/")
 
 

@@ -19,6 +19,7 @@ from keepstep.errors import UsageError
 from keepstep.inputs.nccl import nccl_settings
 from keepstep.monitor.network.messages import MAX_NETWORKS, ProbedNetwork
 from keepstep.monitor.sources.rdma_ports import nccl_selects, port_of_interface
+from keepstep.system.paths import exists
 
 # Hosts probe each other on networks of the same name. This one names the network that leads to the collector, and
 # any network that has neither a known interface nor a subnet to be named after.
@@ -212,7 +213,7 @@ def _link_speed(interface: str) -> int:
     """Return the speed in Mbit/s, or 0 if it is unknown or made up, as by a bridge such as docker0."""
     folder = INTERFACES / interface
     try:
-        return 0 if (folder / "bridge").exists() else max(0, int((folder / "speed").read_text()))
+        return 0 if exists(folder / "bridge") else max(0, int((folder / "speed").read_text()))
     except (OSError, ValueError):
         return 0
 
@@ -234,9 +235,7 @@ def _socket_addresses(environ: Mapping[str, str], *, has_rdma: bool) -> list[str
 
 def _can_use_rdma() -> bool:
     """Return whether this machine or container has both GPUs (NVIDIA or AMD) and RDMA devices."""
-    return (DEVICES / "infiniband").exists() and any(
-        (DEVICES / name).exists() for name in ("nvidiactl", "kfd")
-    )
+    return exists(DEVICES / "infiniband") and any(exists(DEVICES / name) for name in ("nvidiactl", "kfd"))
 
 
 def _nccl_traffic_class(settings: Mapping[str, str]) -> int:

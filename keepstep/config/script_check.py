@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Literal
 
 from keepstep.errors import UsageError
+from keepstep.system.paths import exists, is_dir, is_file
 
 Launch = Literal["script", "module", "program"]
 LAUNCHERS = ("torchrun", "accelerate", "deepspeed", "trl", "fabric")
@@ -70,10 +71,10 @@ def check_script(script: str, launch: Launch) -> None:
             raise UsageError(f"there is no executable program {script}")
         return
     path = Path(script)
-    if not path.exists():
+    if not exists(path):
         also = "" if path.suffix or os.sep in script else ", and no such program on PATH"
         raise UsageError(f"there is no script {script}{also}")
-    if not path.is_file():
+    if not is_file(path):
         raise UsageError(f"{script} is not a file: pass the path of the training script")
     if not os.access(path, os.R_OK):
         raise UsageError(f"cannot read {script}: permission denied")
@@ -91,17 +92,17 @@ def _check_module(name: str) -> None:
         raise UsageError(f"there is no module {name}")
     folders = [Path(folder) for folder in spec.submodule_search_locations or ()]
     for depth, part in enumerate(parts, 1):
-        is_file = _has_module(folders, part)
-        folders = [folder / part for folder in folders if (folder / part).is_dir()]
-        if not folders and not (is_file and depth == len(parts)):
+        is_module = _has_module(folders, part)
+        folders = [folder / part for folder in folders if is_dir(folder / part)]
+        if not folders and not (is_module and depth == len(parts)):
             raise UsageError(
                 f"there is no module {name}: {'.'.join([top, *parts[: depth - 1]])} has no {part}"
             )
-        if is_file and not _has_module(folders, "__init__"):
+        if is_module and not _has_module(folders, "__init__"):
             folders = []  # a module takes precedence over a namespace package
     if folders and not _has_module(folders, "__main__"):
         raise UsageError(f"{name} is a package without __main__: pass its training module")
 
 
 def _has_module(folders: Iterable[Path], name: str) -> bool:
-    return any((folder / f"{name}{suffix}").is_file() for folder in folders for suffix in all_suffixes())
+    return any(is_file(folder / f"{name}{suffix}") for folder in folders for suffix in all_suffixes())

@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from keepstep.config.script_check import LAUNCHERS, Launch, first_line
+from keepstep.system.paths import is_file
 
 MAX_SCRIPT_BYTES = 4 << 20
 _READS_RANK = re.compile(rb"""RANK["'](?!\]\s*=[^=])""")
@@ -55,7 +56,7 @@ def calls_init(script: Path) -> bool:
     Returns False if it cannot be read or parsed, or if it may call `init_process_group` instead.
     """
     try:
-        if not script.is_file() or script.stat().st_size > MAX_SCRIPT_BYTES:
+        if not is_file(script) or script.stat().st_size > MAX_SCRIPT_BYTES:
             return False
         with warnings.catch_warnings(action="ignore"):
             nodes = list(ast.walk(ast.parse(script.read_bytes())))

@@ -206,7 +206,7 @@ def _delayed_steps(
         stop = int(np.searchsorted(edges_s[:-1], until_s, side="left"))
         if start < stop:
             target = np.flatnonzero(steps[start:stop] == incident.get("target"))
-            place = target[0] if len(target) else np.diff(edges_s[start : stop + 1]).argmax()
+            place = target[0] if len(target) else np.argmax(np.diff(edges_s[start : stop + 1]))
             found.setdefault(start + int(place), []).append(int(incident["number"]))
     return found
 

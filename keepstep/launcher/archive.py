@@ -9,6 +9,7 @@ from keepstep.config.options import RunOptions
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import Ledger, LedgerReader
+from keepstep.system.paths import exists
 
 # What a run leaves behind, with the ledger last: an interrupted move is completed by the next launch.
 _RUN_FILES = (
@@ -36,7 +37,7 @@ def archive_previous_run(run_dir: RunDirectory, options: RunOptions) -> str | No
 
 def _is_over(run_dir: RunDirectory, options: RunOptions) -> bool:
     """Return whether the directory has a run that has ended or cannot be resumed."""
-    if not run_dir.ledger.exists():
+    if not exists(run_dir.ledger):
         return False
     # A checkpointed job may have ended under a later controller.
     last = run_dir if options.checkpoints is None else run_dir.latest()
@@ -64,4 +65,4 @@ def move_run_files(folder: Path, options: RunOptions) -> Path:
 
 def _unused(prefix: str) -> Path:
     names = (Path(f"{prefix}{number}") for number in itertools.count(1))
-    return next(name for name in names if not name.exists())
+    return next(name for name in names if not exists(name))

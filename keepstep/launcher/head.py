@@ -68,6 +68,7 @@ from keepstep.ledger.rundir import RunDirectory, new_token, refresh_names
 from keepstep.ledger.signing import HeadRecorder
 from keepstep.ledger.store import Ledger
 from keepstep.platforms.slurm.preemption import Slurm
+from keepstep.system.paths import exists
 from keepstep.wire.messages import JobSpec
 from keepstep.wire.transport.auth import read_token, view_token
 
@@ -155,7 +156,7 @@ def launch(options: RunOptions, warnings: Sequence[str], supervisor: Supervisor 
 
 def _open_existing_run(options: RunOptions, run_dir: RunDirectory) -> resume.ResumedRun | None:
     """Open the run in the run directory for resumption, or return None for a new run. Raises UsageError."""
-    if not run_dir.ledger.exists():
+    if not exists(run_dir.ledger):
         return None
     if not options.workers_may_outlive:
         Ledger(run_dir.ledger).close()  # raises a more specific error for a newer or foreign ledger

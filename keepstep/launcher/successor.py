@@ -20,6 +20,7 @@ from keepstep.errors import KeepstepError, UsageError
 from keepstep.launcher.head import launch
 from keepstep.ledger.rundir import RunDirectory, is_storage_failure
 from keepstep.ledger.store import LedgerEntry, restore
+from keepstep.system.paths import exists
 
 RETRY_S = 2.0
 STORAGE_TIMEOUT_S = 3600.0
@@ -49,7 +50,7 @@ def run_successor(folder: Path) -> int:
 def _prepare(folder: Path) -> RunOptions:
     failover_state = read_failover_state(folder)
     run_dir = RunDirectory(folder)
-    if not run_dir.ledger.exists():  # it is written last, and exists if this controller is being restarted
+    if not exists(run_dir.ledger):  # it is written last, and exists if this controller is being restarted
         port = failover_state.port if _is_free(failover_state.advertise, failover_state.port) else 0
         resume.save_job_file(run_dir, failover_state.spec, failover_state.advertise, port)
         lines = failover_state.entries.read_text().splitlines()

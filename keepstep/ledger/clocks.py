@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.core.network.timeline import ClockHistory
+from keepstep.system.paths import is_file
 
 FILE = Path("net/clock-history.json")
 MAX_BYTES = 16 << 20
@@ -25,7 +26,7 @@ def read_stored_history(run_dir: Path) -> bytes:
         ]
         folders += [*sorted(others, key=_term, reverse=True), run_dir.parent]
     for folder in folders:
-        if (folder / FILE).is_file():
+        if is_file(folder / FILE):
             with (folder / FILE).open("rb") as file:
                 return file.read(MAX_BYTES)
     return b"{}"

@@ -21,6 +21,7 @@ from keepstep.checkpoint import layout, signing
 from keepstep.core.directories import SECRET_VARIABLE, DirectoryTrial
 from keepstep.errors import KeepstepError
 from keepstep.ledger.rundir import refresh_names
+from keepstep.system.paths import exists
 
 TIMEOUT_S = 20.0
 _DATA = b"Keepstep is trying this directory.\n"
@@ -83,7 +84,7 @@ def try_checkpoint_directory(
                 directory.mkdir(parents=True, exist_ok=True)
         with _operation("opening the directory"):
             refresh_names(directory)
-            if not directory.exists():
+            if not exists(directory):
                 reason = f"{directory} does not exist. Mount the same file system on all nodes"
                 return DirectoryTrial(checkpoint_problem=reason)
         with _tried_file(directory) as file:

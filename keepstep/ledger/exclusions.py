@@ -23,6 +23,7 @@ from keepstep.inputs.documents import parse_json
 from keepstep.inputs.files import MissingFileError, read_text
 from keepstep.inputs.limits import MAX_EXCLUSION_BYTES, MAX_EXCLUSIONS
 from keepstep.ledger.rundir import DEFAULT_PARENT, is_storage_failure, refresh_names
+from keepstep.system.paths import exists
 
 DEFAULT_DIRECTORY = DEFAULT_PARENT / "excluded-nodes"
 LIFETIME_S = 72 * 3600
@@ -94,7 +95,7 @@ class ExclusionRecord:
 
     def _names(self, most: int | None) -> list[str]:
         """Return the directory's names in order, so that NODE.json overrides NODE.JSON."""
-        if not self.directory.exists():
+        if not exists(self.directory):
             refresh_names(self.directory)
         try:
             with os.scandir(self.directory) as entries:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TypedDict
 
 from keepstep.core.retention import CUT_SUFFIX, OLDER_SUFFIX, SAMPLED_RANKS
+from keepstep.system.paths import exists
 
 CHUNK_BYTES = 64 << 10
 _LOCAL_CHUNK_BYTES = 512 << 10
@@ -69,7 +70,7 @@ def _next_chunk(run_dir: Path, rank: int, cursors: Mapping[str, int], max_bytes:
     if chunk is None:
         return _read_chunk(path, rank, cursors, max_bytes)
     chunk["more"] = True
-    chunk["is_cut"] = chunk["file"] not in cursors and Path(f"{path}{CUT_SUFFIX}").exists()
+    chunk["is_cut"] = chunk["file"] not in cursors and exists(Path(f"{path}{CUT_SUFFIX}"))
     return chunk
 
 

@@ -17,6 +17,7 @@ from typing import Any
 
 from keepstep.errors import UsageError
 from keepstep.inputs.storage_errnos import STORAGE_ERRNOS
+from keepstep.system.paths import exists, is_dir
 from keepstep.wire.identity import pid_scope
 from keepstep.wire.transport.tls import TlsFiles
 
@@ -47,7 +48,7 @@ class AccessDeniedError(UsageError):
     def __init__(self, path: Path) -> None:
         # Report the outermost inaccessible directory, or else the closest path that exists.
         path = next((folder for folder in reversed(path.parents) if not os.access(folder, os.X_OK)), path)
-        while not path.exists():
+        while not exists(path):
             path = path.parent
         owner = owner_of(path)
         super().__init__(f"permission denied: {path} belongs to {owner}; run this command as {owner}")
@@ -93,7 +94,7 @@ class RunDirectory:
     @property
     def is_agent_only(self) -> bool:
         """Whether only an agent has written here: there are logs but no ledger."""
-        return (self.path / "logs").is_dir() and not self.ledger.exists()
+        return is_dir(self.path / "logs") and not exists(self.ledger)
 
     def latest(self) -> RunDirectory:
         """Return the directory with the latest ledger.
@@ -107,7 +108,7 @@ class RunDirectory:
 
     def root(self) -> RunDirectory:
         """Return the node's run directory, if this is a later controller's subdirectory of it."""
-        nested = self.path.match("controller-[0-9]*-*") and (self.path.parent / "logs").is_dir()
+        nested = self.path.match("controller-[0-9]*-*") and is_dir(self.path.parent / "logs")
         return RunDirectory(self.path.parent) if nested else self
 
     def make(self) -> None:
@@ -241,7 +242,7 @@ def newest_run(parent: Path = DEFAULT_PARENT, *, include_agent_only: bool = Fals
         runs |= {path.parent for path in parent.glob("*/logs")}
     if not runs:
         for folder in (parent, *parent.glob("*/")):  # glob silently skips unreadable directories
-            if folder.is_dir() and not os.access(folder, os.R_OK | os.X_OK):
+            if is_dir(folder) and not os.access(folder, os.R_OK | os.X_OK):
                 raise AccessDeniedError(folder)
         raise UsageError(
             f"no run found under {parent}/: specify the run directory (--run DIR), or query the "

@@ -27,6 +27,7 @@ from keepstep.ledger import files, writer_lock
 from keepstep.ledger.files import LedgerRows
 from keepstep.ledger.rundir import AccessDeniedError, refresh_names
 from keepstep.ledger.writer_lock import LockLostError, WriterLock
+from keepstep.system.paths import is_file
 
 MERGE_INTERVAL_S = 2.0
 MERGE_BYTES_PER_S = 100_000  # a merge copies the database, so a large one is merged less often
@@ -329,7 +330,7 @@ class LedgerReader:
 
     def __init__(self, path: Path) -> None:
         refresh_names(path.parent)
-        if not path.is_file():
+        if not is_file(path):
             raise UsageError(f"there is no ledger at {path}")
         self.path = path
         self._frozen: LedgerRows | None = None

@@ -15,6 +15,7 @@ from keepstep.core.replicas.table import Holder, ReplicaTable
 from keepstep.core.state.protection.mirrors import MirrorState
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.ledger.store import LedgerReader
+from keepstep.system.paths import is_file
 from keepstep.tools.local_job import JobFailed, LaunchedJob
 
 POLL_S = 0.1
@@ -79,7 +80,7 @@ def _described(
 
 
 def _notes(ledger: Path) -> list[dict[str, Any]]:
-    if not ledger.is_file():
+    if not is_file(ledger):
         return []
     try:
         with LedgerReader(ledger) as reader:

@@ -6,6 +6,7 @@ Files that do not fit are listed by name. Secrets were already redacted when the
 from __future__ import annotations
 
 import contextlib
+import gzip
 import io
 import json
 import re
@@ -18,6 +19,7 @@ from typing import Any
 
 from keepstep.agent.workers.log_files import tail
 from keepstep.core import retention
+from keepstep.system.paths import is_file
 
 MAX_FILE_BYTES = 2 << 20
 MAX_NODE_BYTES = 24 << 20  # before compression
@@ -47,7 +49,7 @@ def node_folder(run_dir: Path, incident: int, node: str) -> Path:
 def pack_node(run_dir: Path, incident: int, node: str) -> bytes:
     """Archive a node's diagnostics, including those of suspected and dead workers. Raises FileNotFoundError."""
     folder = node_folder(run_dir, incident, node)
-    if not (folder / "node.json").is_file():
+    if not is_file(folder / "node.json"):
         raise FileNotFoundError(f"node {node} has no diagnostics for incident {incident}")
     archive = Archive(MAX_NODE_BYTES, MAX_NODE_ARCHIVE_BYTES)
     for path, name in node_files(run_dir, folder):
@@ -57,12 +59,12 @@ def pack_node(run_dir: Path, incident: int, node: str) -> bytes:
 
 def node_files(run_dir: Path, folder: Path) -> Iterator[tuple[Path, str]]:
     """Yield a node's files with their archive names. Log tails follow the smaller, more useful files."""
-    own = [path for path in folder.rglob("*") if path.is_file() and not path.is_symlink()]
+    own = [path for path in folder.rglob("*") if is_file(path) and not path.is_symlink()]
     for path in sorted(own, key=lambda path: (path.suffix == ".tail", path)):
         yield path, str(path.relative_to(folder))
     for relative in _worker_folders(folder / "node.json"):
         for path in sorted((run_dir / relative).glob("*")):
-            if path.is_file() and not path.is_symlink():
+            if is_file(path) and not path.is_symlink():
                 yield path, f"{Path(relative).name}/{path.name}"
 
 
@@ -83,13 +85,13 @@ class Archive:
         self._max_archive_bytes = max_archive_bytes
         self._bytes = 0
         self._target: Any = io.BytesIO() if out is None else out.open("wb")
-        self._tar = tarfile.open(fileobj=self._target, mode="w:gz", compresslevel=6)  # noqa: SIM115 - closed by `finish`
+        self._compressor = gzip.GzipFile(filename="", fileobj=self._target, mode="wb", compresslevel=6)
+        self._tar = tarfile.open(fileobj=self._compressor, mode="w")  # noqa: SIM115 - closed by `finish`
         self.left_out: list[str] = []
 
     def add(self, name: str, data: bytes, modified_s: float | None = None) -> bool:
         """Add a file. If it does not fit, list it in `left_out` and return False."""
-        # Data buffered by gzip is not counted yet. Text compresses well, so reserving half its size is
-        # enough.
+        # Text compresses well, so reserving half its size is enough.
         if (
             self._bytes + len(data) > self._max_bytes
             or self._target.tell() + len(data) // 2 > self._max_archive_bytes
@@ -100,6 +102,7 @@ class Archive:
         entry.size, entry.mode = len(data), 0o600
         entry.mtime = int(time.time() if modified_s is None else modified_s)
         self._tar.addfile(entry, io.BytesIO(data))
+        self._compressor.flush()  # or the size of the target would leave out what gzip has buffered
         self._bytes += len(data)
         return True
 
@@ -111,6 +114,7 @@ class Archive:
             entry.size, entry.mode, entry.mtime = len(text.encode()), 0o600, int(time.time())
             self._tar.addfile(entry, io.BytesIO(text.encode()))
         self._tar.close()
+        self._compressor.close()
         data = self._target.getvalue() if isinstance(self._target, io.BytesIO) else b""
         self._target.close()
         return data

@@ -19,6 +19,7 @@ from keepstep.agent.workers import procfs
 from keepstep.agent.workers.log_files import tail
 from keepstep.agent.workers.pool import WorkerProcess
 from keepstep.system.code_origin import CodeOrigin, origin_by_name
+from keepstep.system.paths import exists
 from keepstep.system.subprocesses import run_program
 from keepstep.wire.messages import DumpStacks
 from keepstep.wire.signals import STACKS_SIGNAL
@@ -49,7 +50,7 @@ def ask(worker: WorkerProcess) -> bool:
 def _signal(worker: WorkerProcess) -> bool:
     """Request a stack dump by signal. Return False if the worker has no handler, as the signal would kill it."""
     pid = worker.pid
-    if not _is_running(worker) or not worker.stacks.exists() or not procfs.catches(pid, STACKS_SIGNAL):
+    if not _is_running(worker) or not exists(worker.stacks) or not procfs.catches(pid, STACKS_SIGNAL):
         return False
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.kill(pid, STACKS_SIGNAL)

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 
 from keepstep.agent.workers.cleanup import is_owned_by_user
+from keepstep.system.paths import exists, is_dir
 
 
 class KeptDirectory:
@@ -57,7 +58,7 @@ class KeptDirectory:
             with contextlib.suppress(FileExistsError):
                 folder.mkdir(mode=0o700)
                 restored = True
-            if not (is_owned_by_user(folder) and folder.is_dir()):
+            if not (is_owned_by_user(folder) and is_dir(folder)):
                 folder.lstat()  # raises FileNotFoundError if a cleanup has removed it again
                 raise PermissionError(errno.EACCES, "Not a directory of this user", str(folder))
         linked = self._linked()
@@ -82,7 +83,7 @@ class KeptDirectory:
     def _keep(self, name: str, held: dict[str, int], put_back: Callable[[str, Path], None]) -> bool:
         path = self.root / name
         with contextlib.suppress(OSError):
-            is_missing = name in held and not path.exists()
+            is_missing = name in held and not exists(path)
             if is_missing:
                 put_back(f"/proc/{os.getpid()}/fd/{held[name]}", path)
             descriptor = os.open(path, os.O_RDONLY)
@@ -110,7 +111,7 @@ def link_removed_files(root: Path, pids: Iterable[int]) -> None:
         for source in glob.glob(f"/proc/{pid}/fd/*"):
             with contextlib.suppress(OSError):
                 path = Path(os.readlink(source).removesuffix(" (deleted)"))
-                if path.parent == real_root and not path.exists():
+                if path.parent == real_root and not exists(path):
                     _link(source, path)
 
 

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from keepstep.agent.workers.log_files import append_whole, open_for_append, punch_hole
 from keepstep.system.event_loop import LoopFileThread, in_background, outcome_of
+from keepstep.system.paths import exists
 
 OPEN_WAIT_S = 5.0
 RENAME_WAIT_S = 2.0
@@ -152,7 +153,7 @@ class LogStorage:
 
     def _rename(self, targets: dict[Path, Path]) -> None:
         for path, target in targets.items():
-            if path not in self._spools or path.exists():
+            if path not in self._spools or exists(path):
                 path.rename(target)
             if path in self._spools:
                 self._spool_path(path).rename(self._spool_path(target))

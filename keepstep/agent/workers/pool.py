@@ -39,6 +39,7 @@ from keepstep.agent.workers.state_file import SavedWorker
 from keepstep.core.actions import Prepare, StartWorker
 from keepstep.core.events import WorkerExited
 from keepstep.errors import UsageError, WireError
+from keepstep.system.paths import exists
 from keepstep.wire.forking import WaitingChild
 from keepstep.wire.memory import shared_memory
 from keepstep.wire.memory.flight_recorder import flight_recorder_path
@@ -95,7 +96,7 @@ def _event_files() -> list[Path]:
             found += [root / path.lstrip("/") / "memory.events" for root in (_CGROUPS, _CGROUPS / "unified")]
         elif "memory" in controllers.split(","):
             found.append(_CGROUPS / "memory" / path.lstrip("/") / "memory.oom_control")
-    return [path for path in found if path.exists()]
+    return [path for path in found if exists(path)]
 
 
 @dataclass(eq=False, slots=True)

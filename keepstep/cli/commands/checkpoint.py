@@ -11,6 +11,7 @@ from keepstep.cli.output import echo, echo_json, warn
 from keepstep.core.text import counted, size
 from keepstep.errors import KeepstepError, UsageError, in_short
 from keepstep.exit_codes import EXIT_FAILED
+from keepstep.system.paths import exists
 
 if TYPE_CHECKING:
     from keepstep.ledger.checkpoints import ListedCheckpoint
@@ -67,7 +68,7 @@ def verify(path: _Source) -> None:
         with progress_bar("Bytes verified", entry.size_bytes) as advance:
             problems = [entry.problem] if entry.problem else problems_of(folder, advance)
         # Verifying takes long enough for a running job to rotate its checkpoints.
-        if problems and (entry.problem == _IN_PROGRESS or is_in_progress(folder) or not folder.exists()):
+        if problems and (entry.problem == _IN_PROGRESS or is_in_progress(folder) or not exists(folder)):
             echo(f"{entry.name}: {_IN_PROGRESS}")
             continue
         echo(*(f"{entry.name}: {text}" for text in problems or ["intact"]))

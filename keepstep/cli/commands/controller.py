@@ -12,6 +12,7 @@ import click
 from keepstep.cli.declaration import Argument, CommandExit, command
 from keepstep.cli.launch_options import LaunchCommand
 from keepstep.cli.output import warn
+from keepstep.system.paths import exists
 
 if TYPE_CHECKING:
     from keepstep.config.options import RunOptions
@@ -61,7 +62,7 @@ def _resolve(given: dict[str, str], script: str | None, args: tuple[str, ...]) -
 
         checked = resolve(given, script=script, args=args, launch=launch, environ=dict(os.environ))
         run_dir = RunDirectory(checked.run_dir)
-        if not run_dir.ledger.exists():
+        if not exists(run_dir.ledger):
             raise CommandExit(run_wrapped("controller", given, [script, *args], warn))
         # The ranks may still be training, so the command must not repeat its side effects.
         spec = read_job_file(run_dir)[0]

@@ -20,6 +20,7 @@ from keepstep.cli.submit.options import Script, ScriptArgs, is_gpu_test, resolve
 from keepstep.config.explicit import explicit_settings
 from keepstep.config.settings import resolve
 from keepstep.errors import UsageError
+from keepstep.system.paths import exists, is_dir
 
 if TYPE_CHECKING:
     from keepstep.platforms.api import Submission
@@ -147,7 +148,7 @@ def _submit(submission: Submission, batch: BatchOptions) -> None:
     )
     run_dir = run_directory(submission, "ID")
     _check_writable(
-        next(path for path in (run_dir, *run_dir.parents) if path.exists()), "the run directory", "--log-dir"
+        next(path for path in (run_dir, *run_dir.parents) if exists(path)), "the run directory", "--log-dir"
     )
     own_excluded = [*filter(None, [batch.value_of("exclude")])]
     record = ExclusionRecord(exclusions_directory(submission))
@@ -171,7 +172,7 @@ def _submit(submission: Submission, batch: BatchOptions) -> None:
 
 
 def _check_writable(folder: Path, what: str, option: str) -> None:
-    if "%" not in str(folder) and not (folder.is_dir() and os.access(folder, os.W_OK | os.X_OK)):
+    if "%" not in str(folder) and not (is_dir(folder) and os.access(folder, os.W_OK | os.X_OK)):
         raise UsageError(
             f"cannot create {what}: {folder} is not a writable directory: choose another with {option}"
         )

@@ -7,7 +7,7 @@ machine events. Each agent's reports stay in order. Jobs with few agents are not
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, TypeGuard
 
@@ -25,7 +25,7 @@ _PER_WORKER_FIELDS = {
 _Report = NodeProgressed | NodeResumed | NodeRecoveryPlanned
 
 
-def _batch_key(report: _Report) -> Hashable:
+def _batch_key(report: _Report) -> tuple[object, ...]:
     """Return a key that is equal for reports that can be merged."""
     if isinstance(report, NodeRecoveryPlanned):
         same = (report.target, report.course, report.reason, report.bit_exact, report.recomputed)
@@ -63,7 +63,7 @@ class ReportBatcher:
     def __init__(self, events: asyncio.Queue[Event | Persist], agents: Callable[[], int]) -> None:
         self._events = events
         self._agents = agents
-        self._batches: dict[Hashable, _Batch] = {}
+        self._batches: dict[tuple[object, ...], _Batch] = {}
         self._last_sequence = 0
         self._latest_by_node: dict[str, int] = {}  # node -> sequence of the batch with its latest report
 

@@ -30,6 +30,7 @@ from keepstep.ledger.store import LedgerReader, StoredEntries
 from keepstep.platforms.kubernetes import node_pods
 from keepstep.platforms.kubernetes.api import ApiError, JobsApi
 from keepstep.platforms.kubernetes.manifests import SETUP, nodes_job
+from keepstep.system.paths import exists
 
 POLL_S = 1.0
 RETRY_S = 10.0
@@ -99,7 +100,7 @@ def _wait_until_startable(
             while node_pods.is_suspended(api, name):  # the queue decides how long this takes
                 time.sleep(QUEUE_POLL_S)
         volume, until_s = run_dir.path.parent, time.monotonic() + VOLUME_TIMEOUT_S
-        while volume.exists() and not any(os.access(path, os.W_OK) for path in (volume, run_dir.path)):
+        while exists(volume) and not any(os.access(path, os.W_OK) for path in (volume, run_dir.path)):
             if time.monotonic() >= until_s:
                 raise UsageError(
                     f"{volume} is not writable after {VOLUME_TIMEOUT_S:g} s: check the pod of {name}-{SETUP} if "
@@ -111,7 +112,7 @@ def _wait_until_startable(
 
 
 def _recorded_end(run_dir: RunDirectory) -> Mapping[str, Any] | None:
-    if not run_dir.ledger.exists():
+    if not exists(run_dir.ledger):
         return None
     with LedgerReader(run_dir.ledger) as ledger:
         end = ledger.first("end")
@@ -119,7 +120,7 @@ def _recorded_end(run_dir: RunDirectory) -> Mapping[str, Any] | None:
 
 
 def _has_checkpoint(run_dir: RunDirectory) -> bool:
-    if not run_dir.ledger.exists():
+    if not exists(run_dir.ledger):
         return False
     checkpoints = past_status(StoredEntries(run_dir.ledger))["checkpoints"]
     return checkpoints is not None and checkpoints["newest"] is not None

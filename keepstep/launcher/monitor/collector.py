@@ -29,6 +29,7 @@ from keepstep.launcher.monitor.prober import make_prober
 from keepstep.launcher.monitor.protocol import JOB_NAME, PATH
 from keepstep.ledger.rundir import RunDirectory, new_token
 from keepstep.monitor.network.service import CollectorService
+from keepstep.system.paths import exists
 from keepstep.wire.transport.auth import read_token
 
 
@@ -108,7 +109,7 @@ def _claim(run_dir: RunDirectory) -> Iterator[None]:
     """Reserve the run directory, and withdraw the address afterwards. Raises UsageError."""
     with contextlib.ExitStack() as stack:
         try:
-            if run_dir.ledger.exists() or run_dir.is_agent_only:
+            if exists(run_dir.ledger) or run_dir.is_agent_only:
                 raise UsageError(f"{run_dir} is the run directory of a job: choose another --log-dir")
             (run_dir.path / "net").mkdir(parents=True, exist_ok=True)
             lock = stack.enter_context((run_dir.path / "net" / ".lock").open("w"))

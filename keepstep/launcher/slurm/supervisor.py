@@ -43,6 +43,7 @@ from keepstep.platforms.slurm import jobs
 from keepstep.platforms.slurm.allocation import node_address, node_names
 from keepstep.platforms.slurm.batch_script import BatchOptions, job_options
 from keepstep.platforms.slurm.container import SlurmContainer, srun_command
+from keepstep.system.paths import exists
 
 STATUS_INTERVAL_S = 2.0
 RANKS_PER_S = 256  # a large job's status is requested less often, because building it occupies the controller
@@ -97,7 +98,7 @@ def container_of(submission: Submission, batch: BatchOptions, job: str) -> Slurm
         settings["exclusions_dir"],
     ]
     named = (settings["file"].path, *settings.values())
-    files = [path for path in named if isinstance(path, Path) and path.exists()]
+    files = [path for path in named if isinstance(path, Path) and exists(path)]
     return batch.container.sharing([*filter(None, folders), *files])
 
 
@@ -184,7 +185,7 @@ class _Supervisor:
         """Give this attempt its own ledger and token, so that a node left over from another one cannot join."""
         attempt = self._attempt
         try:
-            if attempt.run.ledger.exists():
+            if exists(attempt.run.ledger):
                 if not attempt.follows_another:
                     Ledger(attempt.run.latest().ledger).close()  # raises if another job is using it
                 moved = move_run_files(attempt.run.path, self._options)

@@ -36,6 +36,7 @@ from keepstep.launcher.wrapping.context import (
     start_child,
     variable_digest,
 )
+from keepstep.system.paths import exists, is_file
 
 POLL_S = 0.2
 NOTICE_AFTER_S = 60.0
@@ -124,7 +125,7 @@ def _flags(given: Mapping[str, str], settings: Mapping[str, Any]) -> dict[str, s
             flags[setting.key] = setting.format(value) or ""
     if "token_file" not in given and "KEEPSTEP_JOB_TOKEN" in own:  # only a flag overrides this variable
         flags.pop("token_file", None)
-    if settings["file"].path.is_file():
+    if is_file(settings["file"].path):
         flags["config"] = str(settings["file"].path.absolute())
     return flags
 
@@ -180,7 +181,7 @@ class _WrappedCommand:
         if self._signalled:  # a shell dies at once, while its job may still drain or save
             stopped = [job for job in jobs if job.pid in self._stopped_pids]
             return stopped[-1].exit_code if stopped and stopped[-1].exit_code != EXIT_INTERNAL else code
-        if code == 0 and len(jobs) == 1 and context.claim_file(1).exists():
+        if code == 0 and len(jobs) == 1 and exists(context.claim_file(1)):
             with contextlib.suppress(OSError):
                 Path(context.flags["checkpoint_dir"], UNFINISHED_COMMAND).unlink()
         if jobs and context.subcommand == "controller":  # a scheduler acts on the controller's code
@@ -191,11 +192,11 @@ class _WrappedCommand:
             raise UsageError(
                 f"{self._name} exited with code {code} without starting a job that Keepstep can protect"
             )
-        if not jobs and not context.notice_file.exists():
+        if not jobs and not exists(context.notice_file):
             self._warn(
                 f"{self._name} started no ranks through a supported launcher, so nothing was protected. Use: {DIRECT_COMMAND}"
             )
-        return code or (EXIT_USAGE if context.strict and context.notice_file.exists() else 0)
+        return code or (EXIT_USAGE if context.strict and exists(context.notice_file) else 0)
 
     def _wait(self, process: subprocess.Popen[bytes], descendants: int) -> None:
         alive_s = time.monotonic()
@@ -212,7 +213,7 @@ class _WrappedCommand:
                 or select.select([descendants], [], [], 0)[0]
             ):
                 return
-            if now_s > notice_s and not jobs and not self._context.notice_file.exists():
+            if now_s > notice_s and not jobs and not exists(self._context.notice_file):
                 notice_s = float("inf")
                 self._warn(
                     f"{self._name} has not started ranks through a supported launcher yet. If it is training, "

@@ -22,6 +22,7 @@ from keepstep.monitor.network.collector import Collector
 from keepstep.monitor.network.documents import State, encode_summary, to_json, with_header
 from keepstep.monitor.network.encoding import decode_reports, encode_lines
 from keepstep.monitor.network.paths.topology import read_topology
+from keepstep.system.paths import exists
 from keepstep.wire.transport.framing import recv_frame, send_frame
 
 SAVE_INTERVAL_S = 10.0
@@ -56,7 +57,7 @@ class DocumentSaver:
             self._folder.mkdir(parents=True, exist_ok=True)
             for name, body in documents.items():
                 path, temporary = self._folder / f"{name}.json", self._folder / f".{name}.json"
-                if summary.measured_at is not None or not path.exists():
+                if summary.measured_at is not None or not exists(path):
                     temporary.write_bytes(with_header(body, state, summary))
                     temporary.replace(path)
             self.warnings = []

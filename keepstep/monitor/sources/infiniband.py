@@ -20,6 +20,7 @@ from keepstep.inputs.nccl import nccl_settings
 from keepstep.monitor.gpus import cards
 from keepstep.monitor.source import NotHereError, Place, Rises, judged, one_line
 from keepstep.monitor.sources.rdma_ports import RdmaPort, read_attribute, unused_ports
+from keepstep.system.paths import exists
 
 PORTS = Path("/sys/class/infiniband")
 ACTIVE = 4
@@ -115,7 +116,7 @@ class InfinibandSource:
             yield replace(signal, whose=whose, severity=severity, detail=one_line(detail))
 
     def _vanished(self) -> Iterator[SignalSeen]:
-        gone = [port for port in self._ports.values() if not port.path.exists()]
+        gone = [port for port in self._ports.values() if not exists(port.path)]
         present = {(port.pci, port.path.name) for port in self._ports.values() if port not in gone}
         for port in gone:
             # Virtual functions come and go with other jobs' containers, and udev renames adapters.

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from keepstep.core.events import OTHERS, UNKNOWN
+from keepstep.system.paths import exists
 
 INTERFACES = Path("/sys/class/net")
 _MAX_FILE_CHARS = 1 << 16
@@ -33,7 +34,7 @@ class RdmaPort:
         self.name = f"{adapter.name}/{path.name}"
         self.guid = port_guid(path)
         self.pci = (adapter / "device").resolve()
-        self.is_virtual = (self.pci / "physfn").exists()
+        self.is_virtual = exists(self.pci / "physfn")
         self.board = read_attribute(adapter / "board_id")
         self.layer = read_attribute(path / "link_layer")
         self.interfaces = [net for net in sorted(self.pci.glob("net/*")) if port_number(net) == path.name]

@@ -12,6 +12,7 @@ from keepstep.errors import UsageError
 from keepstep.inputs.messages import quoted
 from keepstep.inputs.tables import InputTable, Row
 from keepstep.sim.traces.trace_columns import SACCTMGR, Columns, key
+from keepstep.system.paths import is_file
 
 SACCT_COMMAND = (
     "sacct --allusers --allocations --duplicates --parsable2 --starttime now-90days "
@@ -43,7 +44,7 @@ _FORMS = {
 def working_command(path: Path) -> str | None:
     """Return the command that writes a readable trace, if the file starts like the output of one of Slurm's."""
     try:
-        if not path.is_file():  # a pipe cannot be read twice
+        if not is_file(path):  # a pipe cannot be read twice
             return None
         with open(path, "rb") as file:
             words = set(re.findall(rb"\w+", file.read(_HEADER_BYTES)))

@@ -33,6 +33,7 @@ from keepstep.sim.traces.trace_options import KINDS, TraceOptions, TraceRecord
 from keepstep.sim.traces.trace_ranks import read_ranks
 from keepstep.sim.traces.trace_rows import RowCategories, failures_among, is_end, repair_times_h
 from keepstep.sim.traces.trace_times import TimeReader
+from keepstep.system.paths import exists
 
 SAMPLE = "llama3"
 SAMPLE_FILE = Path(__file__).with_name("llama3.csv")
@@ -98,7 +99,7 @@ def load(path: Path) -> list[TraceFailure]:
 
 def read(path: Path, options: TraceOptions) -> Trace:
     """Read a trace. "llama3" selects the sample. Raises UsageError, with the line of a bad value."""
-    if str(path) == SAMPLE and not path.exists():
+    if str(path) == SAMPLE and not exists(path):
         path = SAMPLE_FILE
         options = replace(
             options, gpus=options.gpus or SAMPLE_RANKS, duration_h=options.duration_h or SAMPLE_DAYS * 24.0

@@ -18,6 +18,7 @@ from keepstep.core.text import counted
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
+from keepstep.system.paths import is_dir
 from keepstep.tools.cost.analysis import hours
 from keepstep.tools.cost.inputs import SECOND_H, Inputs
 
@@ -54,7 +55,7 @@ class MeasuredJob:
 
 def read_job(place: Path) -> MeasuredJob:
     """Read a ledger, or the latest one of a run directory. Raises KeepstepError."""
-    path = RunDirectory(place).latest().ledger if place.is_dir() else place
+    path = RunDirectory(place).latest().ledger if is_dir(place) else place
     with LedgerReader(path) as reader:
         entries = reader.entries()
     history = history_of(path, entries, controller_gone=False)

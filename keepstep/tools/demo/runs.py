@@ -35,6 +35,7 @@ from keepstep.core.state.incident_text import exactness
 from keepstep.errors import UsageError
 from keepstep.ledger.incidents import PHASES
 from keepstep.ledger.rundir import RunDirectory
+from keepstep.system.paths import is_file
 from keepstep.tools.demo.charts import IncidentMark, draw_comparison
 from keepstep.tools.demo.view import DemoView
 from keepstep.tools.local_job import JobFailed, LaunchedJob, SentSignal, stoppable
@@ -213,7 +214,7 @@ def find_example(name: str) -> Path:
         if file.match(f"share/keepstep/examples/{name}")
     ]
     for path in (*installed, root / "share/keepstep/examples" / name, root / "examples" / name):
-        if path.is_file():
+        if is_file(path):
             return path.resolve()
     raise UsageError(f"examples/{name} is missing: reinstall Keepstep, or run `make demo` in a checkout")
 

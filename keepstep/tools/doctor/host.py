@@ -31,6 +31,7 @@ from keepstep.agent.workers.process import EXIT_POLL_S
 from keepstep.core.open_files import needed_open_files
 from keepstep.core.text import size
 from keepstep.native.libraries import LIBRARIES, why_unusable
+from keepstep.system.paths import exists
 from keepstep.wire.memory.shared_memory import RECORD_SLOTS
 
 Outcome = Literal["ok", "warning", "failed"]
@@ -111,7 +112,7 @@ def process_watching() -> Check:
 
 def stacks() -> Check:
     """Check that py-spy, which gives the best stacks of hung workers, is installed and may attach."""
-    if not Path(sys.executable).with_name("py-spy").exists() and shutil.which("py-spy") is None:
+    if not exists(Path(sys.executable).with_name("py-spy")) and shutil.which("py-spy") is None:
         fix = "pip install py-spy: without it, a stuck native call shows only Python frames (faulthandler)"
         return Check("py-spy", "warning", "not installed", fix)
     try:
@@ -237,7 +238,7 @@ def sockets(folder: Path | None = None) -> Check:
 def run_directory(folder: Path) -> Iterator[Check]:
     """Check the run directory's permissions, free space and fsync latency, which delays every decision."""
     existing = folder.absolute()
-    while not existing.exists() and existing != existing.parent:
+    while not exists(existing) and existing != existing.parent:
         existing = existing.parent
     try:
         with tempfile.NamedTemporaryFile(prefix=".keepstep-doctor-", dir=existing) as file:

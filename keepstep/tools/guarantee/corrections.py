@@ -12,6 +12,7 @@ from keepstep.escaping import has_controls
 from keepstep.inputs.messages import quoted
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import Ledger
+from keepstep.system.paths import is_dir
 
 
 def add_correction(
@@ -32,7 +33,7 @@ def add_correction(
         body["cause"] = cause
     if not_resolved:
         body["resolved"] = False
-    path = RunDirectory(place).latest().ledger if place.is_dir() else place
+    path = RunDirectory(place).latest().ledger if is_dir(place) else place
     with verified(path) as (reader, _):
         history = history_of(path, reader.stream(), controller_gone=True)
     record = next((one for one in history.failures if one.number == number), None)

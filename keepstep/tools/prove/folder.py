@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from keepstep.errors import UsageError
+from keepstep.system.paths import exists
 from keepstep.tools.prove.runs import RUNS
 
 
@@ -33,7 +34,7 @@ def open_folder(keep: Path | None) -> Iterator[Folder]:
             if not folder.keep:
                 shutil.rmtree(folder.path, ignore_errors=True)
         return
-    if any((keep / name).exists() for name in RUNS):
+    if any(exists(keep / name) for name in RUNS):
         raise UsageError(f"{keep} already contains the runs of a proof: choose another --keep")
     try:
         keep.mkdir(parents=True, exist_ok=True)

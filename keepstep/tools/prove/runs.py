@@ -22,6 +22,7 @@ from keepstep.errors import KeepstepError
 from keepstep.escaping import for_log
 from keepstep.exit_codes import EXIT_DIFFERENT, EXIT_FAULT_NOT_INJECTED, EXIT_IDENTICAL, EXIT_NONDETERMINISTIC
 from keepstep.launcher.tracebacks import REPEATED
+from keepstep.system.paths import exists
 from keepstep.tools.local_job import JobFailed, LaunchedJob
 from keepstep.tools.prove.compare import (
     Death,
@@ -318,7 +319,7 @@ def _run(
             record=record,
             exit_code=code,
             seconds=time.monotonic() - started_s,
-            incidents=job.incidents() if ledger.exists() else [],
+            incidents=job.incidents() if exists(ledger) else [],
             last_output=ending or job.last_output(),
         )
 

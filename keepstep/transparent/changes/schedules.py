@@ -80,7 +80,8 @@ class _ScheduleReplay:
         inner = {id(part) for scheduler in schedulers for part in getattr(scheduler, "_schedulers", ())}
         self._outermost = [scheduler for scheduler in schedulers if id(scheduler) not in inner]
         self._groups = schedulers[0].optimizer.param_groups
-        self._own: States = {id(state): state for state in (*self._groups, *map(vars, schedulers))}
+        states = (*self._groups, *(scheduler.__dict__ for scheduler in schedulers))
+        self._own: States = {id(state): state for state in states}
 
     def _found(self, key: int) -> NodeVersions:
         return self._versions.common[self._versions.saved_keys[key]]

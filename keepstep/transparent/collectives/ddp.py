@@ -154,7 +154,7 @@ def _accept_pending_works() -> None:
 
     def set_forward_pass_work_handle(reducer: Any, work: Any, static_world_size: bool) -> None:
         if isinstance(work, PendingWork | DirectWork | DoneWork):
-            work = torch._C._distributed_c10d._create_work_from_future(work.get_future())  # type: ignore[attr-defined]
+            work = torch._C._distributed_c10d._create_work_from_future(work.get_future())
         set_handle(reducer, work, static_world_size)
 
     def register_builtin_comm_hook(wrapper: Any, kind: Any) -> None:

@@ -297,6 +297,7 @@ def replace_backends(
         with guard():
             group, store = original(size, rank, ranks, dist.Backend(BACKEND_NAME), *arguments, **options)
         if isinstance(group, LoggedGroup):
+            assert store is not None  # only a rank outside the group gets none
             group.backend_name = dist.Backend.backend_type_map[nccl_name or "gloo"].name.lower()
             group.has_only_nccl = "gloo" not in names
             c10d._world.pg_map[group] = (backend, store)

@@ -89,7 +89,7 @@ INTEGRATIONS = (
     Integration(
         name="LMDB",
         distributions=("lmdb",),
-        tested=("3.0",),
+        tested=("3.0", "3.1"),
         purpose="Opens read-only databases again.",
         declare=lambda: register_rule("builtins.Environment", _LmdbEnvironments()),
     ),

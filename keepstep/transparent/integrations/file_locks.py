@@ -115,7 +115,7 @@ INTEGRATIONS = (
     Integration(
         name="filelock",
         distributions=("filelock",),
-        tested=("4.3",),
+        tested=("4.3", "4.7"),
         purpose="Removes a killed process's `SoftFileLock` from a download or compiler cache.",
         adapters=(
             Adapter(

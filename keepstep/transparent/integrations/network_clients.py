@@ -100,7 +100,7 @@ INTEGRATIONS = (
     Integration(
         name="gRPC",
         distributions=("grpcio",),
-        tested=("1.85",),
+        tested=("1.85", "1.86"),
         purpose=_NATIVE_PURPOSE,
         adapters=(
             _native_client("grpc._channel", ("Channel.__init__",), _grpc_peer),

@@ -20,6 +20,7 @@ from keepstep.core.actions import StartDrill
 from keepstep.core.events import RestoreFailed
 from keepstep.exit_codes import EXIT_OUTDATED, EXIT_RANK_READ, EXIT_SANDBOX_REMOVED, EXIT_WARMUP_FAILED
 from keepstep.patching.patches import Patches
+from keepstep.system.paths import exists
 from keepstep.transparent import sandbox
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.drill import room
@@ -61,7 +62,7 @@ class _Spare:
 
     def start(self) -> None:
         """Enter the sandbox, and return when the script may start."""
-        waits = self._marker.exists()
+        waits = exists(self._marker)
         try:
             sandbox.enter()
         except OSError:  # as during a cleanup, which must not count as this spare's failure

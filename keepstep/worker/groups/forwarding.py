@@ -59,7 +59,7 @@ class ForwardingGroup(OperatorGroup):
     def __init__(self, name: str, group_rank: int, size: int, store: dist.Store | None = None) -> None:
         """C++ code, such as the rendezvous of symmetric memory, may use the `store`."""
         stores = [store] if store is not None and _subclasses_may_have_a_store() else []
-        super().__init__(*stores, group_rank, size)  # type: ignore[call-arg, arg-type]
+        super().__init__(*stores, group_rank, size)  # type: ignore[call-overload]
         self._own_rank = group_rank
         self._own_name = name
         self.backend_name = "gloo"

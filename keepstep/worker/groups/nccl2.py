@@ -166,7 +166,7 @@ class Nccl2Group(NcclGroup):
             options = self._backend_options()
             options._timeout = timedelta(seconds=self._fabric.setup_timeout_s(self._request.timeout_s))
             with without_error_handling():
-                backend = dist.ProcessGroupNCCL2(store, rank, size, options, self._fabric.device)  # type: ignore[attr-defined]
+                backend = dist.ProcessGroupNCCL2(store, rank, size, options, self._fabric.device)
             backend.set_timeout(self._timeout)
         except Exception as error:  # also those of the store
             raise CommunicatorSetupError(describe_setup_failure(error)) from error

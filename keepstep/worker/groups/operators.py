@@ -213,7 +213,7 @@ class _WorkOwner(dist.ProcessGroup):
     """Makes a C++ handle that keeps a Python work alive. PyTorch does that only for the result of an override."""
 
     def __init__(self, work: Any) -> None:
-        super().__init__(0, 1)  # type: ignore[call-arg]
+        super().__init__(0, 1)
         self._work = work
 
     def barrier(self, options: Any) -> Any:  # type: ignore[override]

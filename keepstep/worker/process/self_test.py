@@ -24,6 +24,7 @@ import torch
 from keepstep.core.failure_reports import SELF_TEST_FAILED
 from keepstep.inputs.storage_errnos import FULL_ERRNOS, outage_pattern
 from keepstep.system.mounts import MountGuard
+from keepstep.system.paths import exists
 from keepstep.worker.process import torch_internals
 
 TIMEOUT_S = 240.0  # importing PyTorch from a shared file system can take minutes
@@ -66,7 +67,7 @@ def _result(part: SelfTestPart) -> str | None:
     # This file is empty after a pass, which spares the node's other workers the test if the cache is read-only.
     in_job = Path(os.environ["KEEPSTEP_PAGE"]).with_name(f"self-test-{part.name}")
     with _locked(in_job.with_suffix(".lock")):
-        if in_job.exists():
+        if exists(in_job):
             return in_job.read_text(encoding="utf-8") or None
         failure = _why_part_fails(part)
         if not outage_pattern(*FULL_ERRNOS).search(failure or ""):

@@ -22,6 +22,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.hooks import RemovableHandle
 
 from keepstep.core.faults import GPU_ERROR, NAN_FAULT, Fault, marker_name, read_faults
+from keepstep.system.paths import exists
 from keepstep.worker.groups.forwarding import ForwardingGroup
 from keepstep.worker.process.errors import error_classifier
 
@@ -76,7 +77,7 @@ class Faults:
         for number, fault in self._faults if self._session.live else ():
             due = fault.at == "transfer_source" and fault.step == self._session.machine.step_count
             if due and fault.rank != self._session.rank:
-                while not self._marker(number).exists() and time.monotonic() < until_s:
+                while not exists(self._marker(number)) and time.monotonic() < until_s:
                     time.sleep(0.001)
 
     def miss_barrier(self) -> None:

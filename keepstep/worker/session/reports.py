@@ -19,6 +19,7 @@ from torch import Tensor
 
 from keepstep.core.retention import CUT_SUFFIX, OLDER_SUFFIX, report_file_limit_bytes
 from keepstep.errors import UsageError
+from keepstep.system.paths import exists
 from keepstep.worker.process import output
 from keepstep.worker.process.output import print_own
 
@@ -119,11 +120,11 @@ class ReportWriter:
 
 def _make_room(path: Path, limit_bytes: int) -> int:
     """Set a full report file aside, and return how many bytes may be appended at `path`."""
-    size_bytes = path.stat().st_size if path.exists() else 0
+    size_bytes = path.stat().st_size if exists(path) else 0
     if size_bytes < limit_bytes:
         return limit_bytes - size_bytes
     older = Path(f"{path}{OLDER_SUFFIX}")
-    if older.exists():
+    if exists(older):
         Path(f"{path}{CUT_SUFFIX}").touch()
     path.replace(older)
     return limit_bytes

@@ -252,7 +252,7 @@ def _simplest_view(tensor: Tensor) -> Tensor:
 
 
 def _is_read_in_place(tensor: Tensor) -> bool:
-    return (
+    return bool(
         tensor.nbytes >= _IN_PLACE_BYTES
         and tensor.is_cuda
         and tensor.is_contiguous()

@@ -58,7 +58,7 @@ class NcclLink:
             if RELEASE >= (2, 10):
                 options.config.blocking = 0  # a blocking setup has no timeout
             if HAS_NCCL2:
-                self._backend = dist.ProcessGroupNCCL2(store, self._rank, 2, options, self._stream.device)  # type: ignore[attr-defined]
+                self._backend = dist.ProcessGroupNCCL2(store, self._rank, 2, options, self._stream.device)
             else:
                 self._backend = dist.ProcessGroupNCCL(store, self._rank, 2, options)
 

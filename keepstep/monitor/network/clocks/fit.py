@@ -102,11 +102,11 @@ class _Points:
 
     @staticmethod
     def padded(rows: list[list[tuple[int, int]]]) -> _Points:
-        lengths = np.array([len(row) for row in rows])
+        lengths = np.fromiter(map(len, rows), dtype=np.int64)
         flat = np.array([point for row in rows for point in row], dtype=np.float64)
         # Repeating a row's last point changes no fit.
         index = (lengths.cumsum() - lengths)[:, None] + np.minimum(
-            np.arange(lengths.max()), lengths[:, None] - 1
+            np.arange(np.max(lengths)), lengths[:, None] - 1
         )
         return _Points(flat[index, 0], flat[index, 1])
 

@@ -123,7 +123,7 @@ class ClockTracker:
             chosen = self._preferred
         elif chosen is None or self._reference_missed > HOLD_WINDOWS:
             components = graph.components()
-            chosen = hosts[int(np.argmax(components == np.bincount(components).argmax()))]
+            chosen = hosts[int(np.argmax(components == np.argmax(np.bincount(components))))]
         if chosen != self._reference:
             self._reference, self._reference_missed = chosen, 0
             self._estimates.clear()

@@ -207,8 +207,8 @@ class Fit:
     def _gains(self) -> Floats:
         """Return for every component what its best additional hazard would add to the log-likelihood."""
         # Flows that cross the same suspects have the same hazard, so there are few distinct values.
-        levels, level = np.unique(self._load.round(9), return_inverse=True)
-        levels = levels[:, None] + self._background
+        loads, level = np.unique(self._load.round(9), return_inverse=True)
+        levels = loads[:, None] + self._background
         by_level = sparse.csr_array(
             (self._counts, (np.arange(len(level)), level)), shape=(len(level), len(levels))
         )

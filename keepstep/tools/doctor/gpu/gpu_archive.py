@@ -16,6 +16,7 @@ from keepstep.errors import UsageError
 from keepstep.inputs.files import read_bytes
 from keepstep.inputs.limits import MAX_PEM_BYTES
 from keepstep.inputs.secret_values import is_secret_name
+from keepstep.system.paths import is_file
 from keepstep.wire.transport.auth import read_token
 
 MAX_FILE_BYTES = 512 << 10
@@ -79,7 +80,7 @@ def write_archive(out: Path, folder: Path, report: Mapping[str, Any], redactor: 
 
 def _files(folder: Path) -> Iterator[Path]:
     for pattern in _PATTERNS:
-        yield from (path for path in sorted(folder.glob(pattern)) if path.is_file() and not path.is_symlink())
+        yield from (path for path in sorted(folder.glob(pattern)) if is_file(path) and not path.is_symlink())
 
 
 def _both_ends(path: Path) -> bytes | None:

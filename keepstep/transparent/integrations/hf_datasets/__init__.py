@@ -10,7 +10,7 @@ INTEGRATIONS = (
     Integration(
         name="Hugging Face datasets",
         distributions=("datasets",),
-        tested=("5.2",),
+        tested=("5.2", "5.3"),
         purpose="Continues iterations over streams and tables.",
         declare=lambda: declare_types(Treatment.IMMUTABLE, "datasets.table.Table"),
         adapters=(

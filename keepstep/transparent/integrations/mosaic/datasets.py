@@ -24,6 +24,7 @@ from torch.utils.data import get_worker_info
 
 from keepstep.errors import KeepstepError
 from keepstep.patching.patches import Patches
+from keepstep.system.paths import exists
 from keepstep.transparent import sandbox
 from keepstep.transparent.integrations.mosaic import node_files
 from keepstep.transparent.integrations.mosaic.requirements import INTERNALS, MODULE, VERSION
@@ -238,7 +239,7 @@ class EpochReader:
         dataset = self.dataset
         dataset._unique_worker_world = dataset._unique_rank_world.detect_workers()
         world = dataset._parallel_worker_world = dataset._parallel_rank_world.detect_workers()
-        if not dataset._resume_shm.get() and node_files.loaded_marker(dataset).exists():
+        if not dataset._resume_shm.get() and exists(node_files.loaded_marker(dataset)):
             print_own(_NOT_LOADED)
         epoch, offset = dataset._resume(world, dataset.next_epoch)
         dataset.next_epoch = epoch + 1

@@ -19,6 +19,7 @@ from typing import Any
 import torch.distributed as dist
 
 from keepstep import clock
+from keepstep.system.paths import exists
 from keepstep.transparent import sandbox
 from keepstep.transparent.sandbox import places
 from keepstep.worker.process.output import print_own
@@ -81,7 +82,7 @@ def shared_array(subject: str, version: str, compute: Callable[[], Any]) -> Any:
     """Return the result of `compute`, which only one process calls. The newest version of each subject is kept."""
     numpy, path = sys.modules["numpy"], _folder() / f"{subject}-{version}.npy"
     with _locked(subject, "the order of an epoch's samples"):
-        if path.exists():
+        if exists(path):
             return numpy.load(path, mmap_mode="r")
         for earlier in path.parent.glob(f"{subject}-*"):
             earlier.unlink()
@@ -100,7 +101,7 @@ def downloading(stream: Any, *names: str) -> Iterator[Any]:
     """Lock some of a stream's local files, and yield a copy of the stream whose connections stay out of snapshots."""
     paths = [Path(stream.local, stream.split, name) for name in names]
     with _locked(digest(os.path.realpath(paths[0]))[:_LOCK_DIGITS], str(paths[0])):
-        missing = [path for path in paths if not path.exists()]
+        missing = [path for path in paths if not exists(path)]
         places.download_folders.update(os.path.realpath(path.parent) for path in missing)
         private = copy.copy(stream)
         private._downloader = copy.copy(stream._downloader)

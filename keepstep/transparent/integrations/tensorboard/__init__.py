@@ -14,7 +14,7 @@ INTEGRATIONS = (
         TensorBoard,
         name="TensorBoard",
         distributions=("tensorboard", "tb-nightly"),
-        tested=("2.21",),
+        tested=("2.21", "2.22"),
         purpose=_PURPOSE,
     ),
     integration_for(

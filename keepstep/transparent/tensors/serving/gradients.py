@@ -381,7 +381,8 @@ class Gradients:
             self._in_snapshot = ()
             return [], {}
         small = _are_small(self._dense_parts)
-        described, left_out = [], {}
+        described: list[list[Any]] = []
+        left_out = {}
         for name, parameter, gradient, dense in zip(*self._current, self._dense_parts, strict=True):
             unmirrored = mirrored is not None and id(parameter) not in mirrored
             if id(parameter) in stepping:

@@ -1,0 +1,44 @@
+"""A file that cannot be examined is not taken for a missing one, on any Python."""
+
+import errno
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from keepstep.system.paths import exists, is_dir, is_file
+from tests.support.lanes import ROOT
+
+
+def test_files_directories_and_missing_paths_are_told_apart(tmp_path):
+    (tmp_path / "file").touch()
+    (tmp_path / "loop").symlink_to("loop")
+    (tmp_path / "link").symlink_to("file")
+
+    def answers(name):
+        return [test(tmp_path / name) for test in (exists, is_file, is_dir)]
+
+    assert answers("file") == answers("link") == [True, True, False]
+    assert answers(".") == [True, False, True]
+    for name in ("missing", "file/below", "loop", "null\0byte"):
+        assert answers(name) == [False, False, False]
+
+
+@pytest.mark.parametrize("test", [exists, is_file, is_dir])
+@pytest.mark.parametrize("number", [errno.EIO, errno.ESTALE, errno.EACCES])
+def test_storage_error_is_raised(tmp_path, monkeypatch, test, number):
+    def fail(*args, **kwargs):
+        raise OSError(number, os.strerror(number))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "stat", fail)
+        with pytest.raises(OSError, match=os.strerror(number)):
+            test(tmp_path)
+
+
+def test_source_does_not_use_the_methods_that_hide_errors():
+    """An `entry` of `os.scandir` still raises. The ledger's verifier cannot import Keepstep."""
+    method = re.compile(r"(?<!\bentry)\.(exists|is_file|is_dir)\(\)")
+    sources = [path for path in (ROOT / "keepstep").rglob("*.py") if path.name != "verify_ledger.py"]
+    assert [path for path in sources if method.search(path.read_text(encoding="utf-8"))] == []
