@@ -46,11 +46,15 @@ TORCH_UNIT_TESTS := tests/unit/worker/groups/test_gloo.py::test_gloo_behaves_as_
 	tests/unit/transparent/snapshot/test_views.py::TestUnknownOwners tests/unit/worker/tensors/test_version_counters.py
 # The tests that run again with the Python versions of the extension's functions. The sandbox uses none of those.
 WITHOUT_EXTENSION_TESTS := tests/unit/transparent --ignore tests/unit/transparent/sandbox \
-	tests/unit/worker/tensors tests/unit/worker/mirror tests/transparent/test_generated.py tests/compat/test_checkpoints.py \
+	tests/unit/worker/tensors tests/unit/worker/mirror tests/transparent/test_generated.py \
 	tests/suites/test_installed.py::test_sample_passes_as_under_torchrun
 TORCH_VENV ?= build/venv-torch-$(TORCH)
-# The builds of `make test-pythons`. .venv covers Python 3.11.
-PYTHONS ?= 3.12 3.13 3.14
+# The builds of `make test-pythons`.
+PYTHONS ?= 3.11 3.12 3.13 3.14 3.15
+# The stored checkpoints hold this Python's bytecode, and some lower bounds have wheels for no other.
+OLDEST_PYTHON := $(abspath build/python-3.11/bin/python)
+NEWEST_PYTHON := $(abspath build/python-3.15/bin/python)
+WHEEL_PYTHON ?= $(PYTHON)
 RESTORE_TEST := tests/unit/transparent/snapshot/test_restore.py::test_python_state_is_restored_on_every_supported_version
 STACKS := build/stacks/site-packages
 KUBERNETES ?= build/kubernetes
@@ -65,7 +69,7 @@ PLAIN_LANES := slow recovery cluster operations compat chaos transparent suites 
 # SUITE restricts a lane to any of the suites gate, promises and extended, and PART=K/N to one of N parts.
 SELECTION = $(addprefix --suite=,$(SUITE)) $(addprefix --part=,$(PART)) $(TEST_FLAGS)
 # The extended suite. Split a share that takes more than 25 minutes on two slow cores.
-SHARES := 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27
+SHARES := 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27 28 29
 SHARE_1 := test-recovery test-compat PART=1/2
 SHARE_2 := test-recovery test-compat PART=2/2
 SHARE_3 := test-cluster test-operations test-chaos
@@ -85,7 +89,7 @@ SHARE_16 := test-cuda PART=4/6
 SHARE_17 := test-cuda PART=5/6
 SHARE_18 := test-cuda PART=6/6
 SHARE_19 := test-schedulers
-SHARE_20 := test-wheel
+SHARE_20 := python-3.11 test-wheel WHEEL_PYTHON=$(OLDEST_PYTHON)
 SHARE_21 := test-python-3.12
 SHARE_22 := test-python-3.13 test-python-3.14
 SHARE_23 := test-suites
@@ -93,6 +97,8 @@ SHARE_24 := test-newer-slurm
 SHARE_25 := test-nfs
 SHARE_26 := test-slow
 SHARE_27 := test-without-extension
+SHARE_28 := test-stored test-python-3.11 test-python-3.15
+SHARE_29 := test-newest-python
 JUNIT := build/junit
 # Arguments: the name of the JUnit file, the lanes, the number of processes.
 RUN_LANES = $(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests $(addprefix --lane=,$(2)) \
@@ -108,8 +114,8 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: help venv venv-cuda venv-cuda-legacy stacks titan pythons kubernetes demo demo-network test retest check docs format \
-	soak soak-gpu soak-world soak-healthy fuzz mutate bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stacks wheel cuda cuda-newest \
-	cuda-legacy nfs newer-slurm pythons torch without-extension plain gate promises extended newest all)
+	soak soak-gpu soak-world soak-healthy fuzz mutate bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stored stacks wheel cuda cuda-newest \
+	cuda-legacy nfs newer-slurm pythons torch without-extension plain gate promises extended newest newest-python all)
 
 help:
 	@echo "make venv    create $(VENV) from pinned versions"
@@ -124,7 +130,8 @@ help:
 	@echo "  make test-recovery     model-aware recovery, training features and checkpoints"
 	@echo "  make test-cluster      launchers, agents and several nodes"
 	@echo "  make test-operations   commands, the dashboard and the fleet monitor"
-	@echo "  make test-compat       released checkpoints; an ordinary user, an old kernel, other locales"
+	@echo "  make test-compat       released scripts and runs; an ordinary user, an old kernel, other locales"
+	@echo "  make test-stored       released checkpoints, under the Python and PyTorch that wrote them (needs micromamba)"
 	@echo "  make test-chaos        random and combined faults"
 	@echo "  make test-transparent  kill unmodified scripts and compare them with torchrun"
 	@echo "  make test-stacks       the same with DeepSpeed, FSDP1, torchtitan, Muon and 8-bit optimizers"
@@ -138,6 +145,7 @@ help:
 	@echo "make test-newer-slurm  the Slurm tests on Slurm 24.11 (root, Debian)"
 	@echo "make test-without-extension  snapshots, stored checkpoints and generated scripts with KEEPSTEP_EXTENSION=off"
 	@echo "make test-newest  the promised unmodified scripts with the newest PyTorch and libraries"
+	@echo "make test-newest-python  the demo, the quick tests and the promised unmodified scripts under Python 3.15 (needs micromamba)"
 	@echo "make test-torch  a short recovery matrix on another PyTorch (TORCH=2.11.0)"
 	@echo "make check   ruff, mypy, import rules and the documentation build"
 	@echo "make docs    update the generated reference and build the manual in build/site"
@@ -155,7 +163,7 @@ venv: $(STAMP)
 
 $(RUN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
-	  echo "Keepstep needs Python 3.11 or newer; '$(PYTHON)' is $$($(PYTHON) -V 2>&1). Select another with: make PYTHON=python3.12 $(MAKECMDGOALS)" >&2; exit 1; }
+	  echo "Keepstep needs Python 3.11 or newer; '$(PYTHON)' is $$($(PYTHON) -V 2>&1). Select another with: make PYTHON=python3.14 $(MAKECMDGOALS)" >&2; exit 1; }
 	@$(VENV_PYTHON) -m venv $(VENV) >/dev/null || $(VENV_PACKAGE) || { rm -rf $(VENV); \
 	  echo "'$(PYTHON) -m venv' failed; on Debian and Ubuntu: apt-get install $(notdir $(PYTHON))-venv" >&2; exit 1; }
 
@@ -198,13 +206,17 @@ test-operations: venv
 test-compat: venv
 	$(call RUN_LANES,compat,compat,3)
 
+test-stored: python-3.11
+	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= $(OLDEST_PYTHON) -m pytest tests/compat/test_checkpoints.py --lane=stored \
+	  -n 3 --durations=5 --junitxml=$(JUNIT)/stored.xml $(SELECTION)
+
 test-chaos: venv
 	$(call RUN_LANES,chaos,chaos,3)
 
 test-transparent: venv
 	$(call RUN_LANES,transparent,transparent,3)
 
-test-suites: venv
+test-suites: venv python-3.11
 	$(call RUN_LANES,suites,suites,3)
 
 test-schedulers: venv
@@ -221,14 +233,15 @@ else
 endif
 
 # These tests belong to all three suites, so SUITE does not apply.
-test-without-extension: venv
+test-without-extension: venv python-3.11
 	KEEPSTEP_EXTENSION=off CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest $(WITHOUT_EXTENSION_TESTS) \
 	  -n 3 --durations=15 --junitxml=$(JUNIT)/without-extension.xml $(TEST_FLAGS)
+	KEEPSTEP_EXTENSION=off $(MAKE) test-stored SUITE= JUNIT=$(JUNIT)/without-extension
 
 test-nfs: venv
 	$(call RUN_LANES,nfs,nfs,2)
 
-test-plain: venv
+test-plain: venv python-3.11
 	$(call RUN_LANES,plain,$(PLAIN_LANES),3)
 
 stacks: $(STACKS)/.installed
@@ -245,7 +258,7 @@ test-stacks: venv stacks
 # The wheel lane runs one test at a time and often waits for downloads, so it overlaps with the lanes that run two.
 test-gate: venv
 	@status=0; log=$$(mktemp); \
-	$(MAKE) test-plain SUITE=gate || status=1; \
+	$(MAKE) -k test-plain test-stored SUITE=gate || status=1; \
 	$(MAKE) test-wheel SUITE=gate >$$log 2>&1 & wheel=$$!; \
 	$(MAKE) -k test-stacks test-cuda-newest SUITE=gate || status=1; \
 	wait $$wheel || status=1; \
@@ -255,7 +268,7 @@ test-gate: venv
 # The gate has only the newest NCCL backend, so its cases run here with the earlier one.
 test-promises: venv
 	@status=0; \
-	$(MAKE) -k test-plain test-stacks test-cuda-newest SUITE=promises JUNIT=$(JUNIT)/promises || status=1; \
+	$(MAKE) -k test-plain test-stored test-stacks test-cuda-newest SUITE=promises JUNIT=$(JUNIT)/promises || status=1; \
 	$(MAKE) test-cuda-legacy SUITE="gate promises" JUNIT=$(JUNIT)/promises || status=1; \
 	exit $$status
 
@@ -271,6 +284,11 @@ test-newest:
 	rm -rf build/venv-newest
 	$(MAKE) test-transparent SUITE="gate promises" VENV=build/venv-newest CONSTRAINTS=/dev/null JUNIT=$(JUNIT)/newest
 
+# Some libraries of .venv have no build for this Python, so their tests are skipped.
+test-newest-python: python-3.15
+	$(MAKE) -k demo test test-transparent test-wheel SUITE="gate promises" VENV=build/venv-newest-python \
+	  PYTHON=$(NEWEST_PYTHON) VENV_PYTHON=$(NEWEST_PYTHON) JUNIT=$(JUNIT)/newest-python
+
 test-all:
 	$(MAKE) -k test test-gate test-promises test-extended
 
@@ -284,7 +302,7 @@ retest: venv
 
 # --confcutdir keeps tests/conftest.py, and with it tests/prefork, out of this stage.
 test-wheel: venv
-	WHEEL_PYTHON=$(PYTHON) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest --confcutdir tests/wheel \
+	WHEEL_PYTHON=$(WHEEL_PYTHON) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest --confcutdir tests/wheel \
 	  tests/wheel/check_*.py --durations=5 --junitxml=$(JUNIT)/wheel.xml $(SELECTION)
 
 # Argument: the environment. Builds the stub and compiles PyTorch's modules, which would count against a test's timeout.
@@ -333,7 +351,8 @@ test-python-%: python-%
 	  tests/unit/transparent/process/test_clocks.py tests/unit/transparent/snapshot/test_histories.py tests/unit/patching/test_builtin_functions.py \
 	  tests/unit/transparent/snapshot/test_thread_effects.py tests/unit/worker/process/test_fast_checks.py \
 	  tests/unit/transparent/snapshot/test_random_heaps.py tests/unit/transparent/tensors/test_quiet_steps.py \
-	  tests/unit/transparent/snapshot/test_generated.py tests/transparent/test_generated.py tests/compat/test_checkpoints.py \
+	  tests/unit/transparent/snapshot/test_generated.py tests/unit/transparent/snapshot/test_new_language.py \
+	  tests/transparent/test_generated.py $(if $(filter-out 3.11,$*),tests/compat/test_checkpoints.py) \
 	  'tests/suites/test_installed.py::TestGloo::test_passes_as_under_torchrun[replaced]' \
 	  $(foreach script,language files interpreter threads,'$(RESTORE_TEST)[$(script).py-$*]') \
 	  'tests/unit/transparent/snapshot/test_types.py::test_standard_types_are_restored_on_every_version[$*]'

@@ -16,6 +16,7 @@ from hypothesis import HealthCheck, settings
 from keepstep import clock
 from keepstep.worker.process import mode, native
 from keepstep.worker.process.heap import freeze_inherited
+from tests.prefork import fork_by_default  # noqa: F401
 from tests.prefork.session import preforked, use_sitecustomize
 from tests.support.distribution import scheduler
 from tests.support.privileges import logged_in, shared_dir, uid_of

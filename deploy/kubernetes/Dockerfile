@@ -4,7 +4,7 @@
 #   FROM registry.example.com/keepstep
 #   COPY train.py .
 # PyPI's PyTorch includes the CUDA libraries; the node's container runtime provides the driver.
-FROM python:3.11-slim
+FROM python:3.14-slim
 
 # Keepstep's installation needs a compiler, and so does torch.compile at run time.
 # Without the verbs library and its providers, NCCL uses TCP.

@@ -15,6 +15,8 @@ import gc
 import os
 import sys
 
+import fork_by_default  # noqa: F401
+
 THRESHOLD = 10_000
 FORK_SERVER = "keepstep.worker.forkserver"
 DOCTOR_PROBE = "keepstep.model_aware.torch_compat"  # the probe that `keepstep doctor` runs

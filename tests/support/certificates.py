@@ -32,9 +32,9 @@ _KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
 
 
 class Authority:
-    """A certificate authority in its own directory."""
+    """A certificate authority in its own directory. Python 3.13's default context requires `has_key_usage`."""
 
-    def __init__(self, folder: Path, name: str = "test authority") -> None:
+    def __init__(self, folder: Path, name: str = "test authority", *, has_key_usage: bool = False) -> None:
         if shutil.which("openssl") is None:
             skip_or_fail("openssl", "certificates need the openssl command")
         folder.mkdir(parents=True)
@@ -42,9 +42,9 @@ class Authority:
         (folder / "index.txt").touch()
         (folder / "serial").write_text("01\n")
         (folder / "ca.cnf").write_text(_CONFIG.format(folder=folder))
-        self._openssl(
-            "req", "-x509", *_KEY, "-keyout", "ca.key", "-out", "ca.pem", "-days", "2", "-subj", f"/CN={name}"
-        )
+        files = ("-keyout", "ca.key", "-out", "ca.pem")
+        extensions = ("-addext", "keyUsage=critical,keyCertSign") if has_key_usage else ()
+        self._openssl("req", "-x509", *_KEY, *files, "-days", "2", "-subj", f"/CN={name}", *extensions)
 
     def issue(
         self, name: str, hosts: Sequence[str] = ("127.0.0.1", "localhost"), *, expired: bool = False

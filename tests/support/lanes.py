@@ -16,7 +16,15 @@ PATHS = {
     "recovery": ("integration/recovery", "integration/training", "integration/checkpoints", "torch_versions"),
     "cluster": ("integration/cluster", "integration/agent", "integration/multi_agent", "integration/launch"),
     "operations": ("integration/operations", "integration/network", "browser"),
-    "compat": ("compat", "environments/test_restricted.py", "environments/test_ordinary_user.py"),
+    "compat": (
+        *(
+            f"compat/test_{name}.py"
+            for name in ("command_lines", "live_ledgers", "record", "released", "released_jobs")
+        ),
+        "environments/test_restricted.py",
+        "environments/test_ordinary_user.py",
+    ),
+    "stored": ("compat/test_checkpoints.py",),
     "chaos": ("chaos",),
     "transparent": ("transparent",),
     "stacks": ("stacks",),

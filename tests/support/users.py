@@ -149,7 +149,10 @@ def _call(name: str, *arguments: object) -> None:
 
 def _expose(mounts: Mapping[Path, Path]) -> None:
     needed = (sys.base_prefix, sys.prefix, Path(__file__).parents[2], *sys.path)
-    folders = {Path(folder).resolve() for folder in needed if os.path.isdir(folder)} | mounts.keys()
+    found = [Path(folder).absolute() for folder in needed if os.path.isdir(folder)]
+    # A link in a closed directory may lead to an open one, as pyenv's versions may.
+    linked = [folder for folder in found if closed_parents(folder)]
+    folders = {*linked, *map(Path.resolve, found), *mounts}
     closed = {parent for folder in folders for parent in closed_parents(folder)}
     if not closed and not mounts:
         return

@@ -1,7 +1,7 @@
 """Create a test environment with another PyTorch version: `python make_venv.py DIRECTORY VERSION`.
 
 With `--requirements FILE` in place of the version, that file names PyTorch and further packages.
-With `--conda PYTHON` in its place, micromamba installs that Python's line of requirements-conda.txt.
+With `--conda PYTHON` in its place, that Python's line of requirements-conda.txt is installed, which needs micromamba.
 Everything else is pinned by constraints.txt. Keepstep itself is not installed, so several checkouts can share one
 environment through PYTHONPATH.
 """
@@ -45,9 +45,11 @@ def main() -> int:
     pins = [line for line in (ROOT / "constraints.txt").read_text().splitlines() if not UNPINNED.match(line)]
     from_conda = conda_packages(args.conda) if args.conda else []
     if from_conda:
-        # conda-forge's PyTorch brings its own NumPy.
-        pins = [line for line in pins if not line.startswith("numpy=")]
-        requirements.append("expecttest")  # PyTorch's own tests import it
+        from_pypi = [package for package in from_conda if package.startswith("torch==")]
+        from_conda = [package for package in from_conda if package not in from_pypi]
+        if not from_pypi:  # conda-forge's PyTorch brings its own NumPy
+            pins = [line for line in pins if not line.startswith("numpy=")]
+        requirements += [*from_pypi, "expecttest"]  # PyTorch's own tests import it
     elif args.requirements:
         requirements += [
             line for line in args.requirements.read_text().splitlines() if not line.startswith("#")

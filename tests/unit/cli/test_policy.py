@@ -164,7 +164,7 @@ def test_replay_prints_decisions_and_reasons(tmp_path: Path, capsys: pytest.Capt
         ('{"at_s": "nan", "node": "a", "source": "x", "kind": "y"}', "at_s must be a duration"),
         ('{"at_s": 1, "node": "a", "source": "x", "kind": "y", "slots": 0}', "did you mean slot?"),
         pytest.param('{"at_s": 1' + "0" * 400 + "}", "limit of 100 digits", id="long number"),
-        pytest.param("[" * 5000, "limit of 64 levels", id="deep nesting"),
+        pytest.param("[" * 5000 + "]" * 5000, "limit of 64 levels", id="deep nesting"),
         ('{"node": "a", "source": "x", "kind": "y"}', "at_s is missing"),
         ('{"at_s": 1, "node": "a", "source": "x", "kind": "y", "slot": 0.5}', "slot must be a whole number"),
         (

@@ -133,7 +133,7 @@ def test_windows_files_equal_the_clean_trace(encoding: str) -> None:
         pytest.param('{"time_h": 1' + "0" * 400 + "}", "limit of 100 digits", id="long JSON number"),
         pytest.param("time_h\n1" + "0" * 400, "trace:2: time_h must be", id="long CSV number"),
         ("time_h\n1e300\n", "more than the limit"),
-        pytest.param("[" * 5000, "nesting", id="nesting"),
+        pytest.param("[" * 5000 + "]" * 5000, "nesting", id="nesting"),
         pytest.param(
             "time_h\n" + "1" * (2 << 20), "trace:2: the line is longer than the limit", id="long line"
         ),

@@ -26,7 +26,7 @@ def test_copies_everything_that_the_build_reads() -> None:
 
 def test_python_version_and_extras_exist() -> None:
     project = PYPROJECT["project"]
-    assert instructions("FROM") == [f"python:{project['requires-python'].removeprefix('>=')}-slim"]
+    assert instructions("FROM") == [f"python:{(ROOT / '.python-version').read_text().strip()}-slim"]
     [extras] = re.findall(r'pip install .*"\.\[(.*)\]"', "\n".join(instructions("RUN")))
     assert set(extras.split(",")) <= project["optional-dependencies"].keys()
 

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tarfile
 import threading
+import types
 from pathlib import Path
 
 import pytest
@@ -42,7 +43,14 @@ def path(tmp_path):
 def length(path):
     """Verify the ledger with both readers, and return its number of entries."""
     chain = LedgerReader(path).verify()
-    rows, head = verify_ledger.read(str(path))
+    # The standalone program leaves its connection to its exit. Here, later tests would find the file open.
+    with contextlib.ExitStack() as opened, pytest.MonkeyPatch.context() as patch:
+
+        def connect(*args, **options):
+            return opened.enter_context(contextlib.closing(sqlite3.connect(*args, **options)))
+
+        patch.setattr(verify_ledger, "sqlite3", types.SimpleNamespace(connect=connect))
+        rows, head = verify_ledger.read(str(path))
     assert chain.flaw is None
     assert verify_ledger.first_flaw(rows, head) is None
     assert head == (chain.entries, chain.head)

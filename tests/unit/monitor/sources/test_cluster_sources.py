@@ -345,7 +345,7 @@ def test_strict_tls_can_be_turned_off_without_trusting_other_authorities(
 def test_node_is_read_with_the_pods_service_account(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("NODE_NAME", "KUBERNETES_SERVICE_HOST"):
         monkeypatch.delenv(name, raising=False)
-    authority = Authority(tmp_path / "authority")
+    authority = Authority(tmp_path / "authority", has_key_usage=True)
     account = tmp_path / "account"
     account.mkdir()
     (account / "token").write_text("a-token\n")

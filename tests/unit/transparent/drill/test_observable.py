@@ -9,6 +9,7 @@ import torch
 
 from keepstep.transparent.drill.observable import observable_differences
 from keepstep.transparent.drill.verdict import ProcessValues, matters
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot import Heap, decode
 from keepstep.transparent.snapshot.storages import StorageStore
 from keepstep.transparent.tensors.storages import memory, pages
@@ -66,6 +67,9 @@ def advanced(iterator, count):
 def restored_cycle(count):
     """Return a cycle over 0, 1, 2 that was restored in its second lap, and has then given `count` items."""
     saved = [0, 1, 2]
+    if cpython.UNPICKLABLE_ITERTOOLS:
+        fields = cpython.read_itertool(advanced(itertools.cycle(saved), 6))
+        return advanced(cpython.build_itertool(itertools.cycle, *fields), count)
     cycle = itertools.cycle(iter(saved))
     cycle.__setstate__((saved, True))
     return advanced(cycle, count)

@@ -16,7 +16,7 @@ from keepstep.transparent.integrations import catalog
 
 catalog.watch()
 packages = {name.partition(".")[0] for name in sys.modules.keys() - before}
-print(sorted(packages - sys.stdlib_module_names - {"__mp_main__"}), notices.take_unsent())
+print(sorted(packages - sys.stdlib_module_names - {"__mp_main__", "_missing_stdlib_info"}), notices.take_unsent())
 """
 
 

@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.parametrize("package", ["multiproces
 def test_a_manager_that_holds_state_is_reported(tmp_path, package):
     script = f"""
         import {package}
-        with {package}.Manager() as manager:
+        with {package}.get_context("fork").Manager() as manager:
             seen = manager.dict()
             commit()
             count = len(seen)
@@ -24,7 +24,7 @@ def test_a_manager_that_holds_state_is_reported(tmp_path, package):
 def test_an_idle_pool_is_no_problem(tmp_path, package):
     script = f"""
         import {package}
-        with {package}.Pool(1) as pool:
+        with {package}.get_context("fork").Pool(1) as pool:
             for step in range(3):
                 result = pool.apply(abs, (-step,))
                 commit()

@@ -102,7 +102,7 @@ def test_a_program_may_download_but_not_post(site, service):
     ],
 )
 def test_libraries_download_over_tls_but_do_not_upload_on_the_same_connection(site, tmp_path, role, upload):
-    tls = Authority(tmp_path / "authority").issue("service")
+    tls = Authority(tmp_path / "authority", has_key_usage=True).issue("service")
     code = f"""
         import fsspec, huggingface_hub as hub
         from huggingface_hub.utils import _telemetry
