@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
 
 import pytest
@@ -17,6 +18,8 @@ pytestmark = pytest.mark.timeout(400)
 
 # Under torchrun, an all-reduce takes 18. Before PyTorch 2.15, `torch.compiler.disable` is slower.
 MAX_CALLS = 18 + (60 if torch.__version__ >= "2.15" else 70)
+if sys.version_info >= (3, 14):
+    MAX_CALLS += 2  # the profiler now also reports the `__enter__` of the two locks
 
 
 def train(in_forward):

@@ -30,7 +30,9 @@ model = fully_shard(model) if sys.argv[1] == "fsdp" else torch.nn.parallel.Distr
 optimizer = torch.optim.AdamW(model.parameters())
 torch.manual_seed(rank + 1)
 losses = []
-for batch in DataLoader(torch.randn(4 * 400, 16), batch_size=4, num_workers=1):
+for batch in DataLoader(
+    torch.randn(4 * 400, 16), batch_size=4, num_workers=1, multiprocessing_context="fork"
+):
     loss = (model(batch) - torch.randn(4, 16)).square().mean()
     loss.backward()
     optimizer.step()
