@@ -150,7 +150,7 @@ LEFT_OUT: dict[str, dict[str, str]] = {
 _MAX_COUNTED_REFERENTS = 32
 _MAX_DEPTH = 4
 # Pickling puts these around an object's parts, and `cpython.with_iterators` around the sequence of a loop.
-_WRAPPERS = (tuple, list, dict, itertools.chain, type(iter(())), type(iter([])))
+_WRAPPERS: tuple[type, ...] = (tuple, list, dict, itertools.chain, type(iter(())), type(iter([])))
 _CONSTANT_TYPES = (str, bytes, object, range, CodeType, MethodDescriptorType, WrapperDescriptorType)
 # These descriptions have neither the object's attributes by themselves, nor a name that stands for all of it.
 _PARTIAL_KINDS = frozenset({"accumulator", "array", "local", "reduced", "rule", "tensor", "value", "weak"})
