@@ -69,7 +69,7 @@ PLAIN_LANES := slow recovery cluster operations compat chaos transparent suites 
 # SUITE restricts a lane to any of the suites gate, promises and extended, and PART=K/N to one of N parts.
 SELECTION = $(addprefix --suite=,$(SUITE)) $(addprefix --part=,$(PART)) $(TEST_FLAGS)
 # The extended suite. Split a share that takes more than 25 minutes on two slow cores.
-SHARES := 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27 28 29
+SHARES := 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27 28
 SHARE_1 := test-recovery test-compat PART=1/2
 SHARE_2 := test-recovery test-compat PART=2/2
 SHARE_3 := test-cluster test-operations test-chaos
@@ -98,7 +98,6 @@ SHARE_25 := test-nfs
 SHARE_26 := test-slow
 SHARE_27 := test-without-extension
 SHARE_28 := test-stored test-python-3.11 test-python-3.15
-SHARE_29 := test-newest-python
 JUNIT := build/junit
 # Arguments: the name of the JUnit file, the lanes, the number of processes.
 RUN_LANES = $(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests $(addprefix --lane=,$(2)) \

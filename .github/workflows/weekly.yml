@@ -11,3 +11,8 @@ jobs:
     with:
       name: newest
       command: make test-newest
+  newest-python:
+    uses: ./.github/workflows/tests.yml
+    with:
+      name: newest-python
+      command: make test-newest-python
