@@ -17,6 +17,7 @@ import random
 import socket
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 from tests.support.waiting import wait_until
 
@@ -31,7 +32,13 @@ _READS = {
     "server_info": {
         "vllm_config": {
             "weight_transfer_config": {"backend": "nccl"},
-            "model_config": {"logprobs_mode": "processed_logprobs", "return_sampling_mask": False},
+            "model_config": {
+                "logprobs_mode": "processed_logprobs",
+                "return_sampling_mask": False,
+                "quantization": None,
+            },
+            "lora_config": {"max_lora_rank": 8, "max_loras": 2},
+            "parallel_config": {"data_parallel_size": 1},
         }
     },
 }
@@ -108,6 +115,17 @@ class RolloutEngine:
 
     def reset_prefix_cache(self):
         return {"success": True}
+
+    def reset_encoder_cache(self):
+        pass
+
+    def load_lora_adapter(self, lora_path, **_):
+        self._version = hashlib.sha256(Path(lora_path, "adapter_model.safetensors").read_bytes()).hexdigest()[
+            :16
+        ]
+
+    def unload_lora_adapter(self, lora_name):
+        pass
 
     def completions(self, prompt, n, max_tokens, logprobs, **_):
         assert not self._is_updating, "the layers have no weights during an update"

@@ -111,6 +111,19 @@ def test_rloo_reconnects_after_a_lost_migration_target_and_a_resume(tmp_path):
     assert not server.rejected + new_server.rejected
 
 
+def test_server_that_gets_only_adapters_trains_unprotected(tmp_path):
+    port = free_port()
+    job = dataclasses.replace(server_job("GRPO", port, "--lora", max_steps=4), options=())
+    with rollout_server(port=port) as server:
+        outcome = run_protected(tmp_path / "protected", job)
+    with rollout_server(trained_seeds(outcome), port) as expected:
+        run_baseline(tmp_path / "baseline", job)
+    assert server.requests == expected.requests
+    assert server.versions == expected.versions
+    assert "protection off" in outcome.console
+    assert "or as a LoRA adapter" in outcome.console
+
+
 def logged(run_dir, text):
     return sum(path.read_text().count(text) for path in run_dir.glob("logs/*.stdout"))
 

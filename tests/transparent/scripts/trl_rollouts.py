@@ -65,8 +65,11 @@ arguments = getattr(trl, f"{sys.argv[1]}Config")(
     use_vllm=True,
     **json.loads(sys.argv[2]),
 )
+model = tiny_lm.model()
+# TRL reads the configuration in this folder before it builds an engine.
+model.name_or_path = os.path.join(os.path.dirname(rollout_marks.__file__), "tiny_config")
 trainer = getattr(trl, f"{sys.argv[1]}Trainer")(
-    tiny_lm.model(),
+    model,
     reward,
     arguments,
     train_dataset=datasets.Dataset.from_dict({"prompt": tiny_lm.texts(16)}),

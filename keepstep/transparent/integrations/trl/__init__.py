@@ -16,7 +16,7 @@ INTEGRATIONS = (
         ColocatedEngines,
         name="TRL",
         distributions=("trl",),
-        tested=("1.20",),
+        tested=("1.20", "1.21"),
         purpose="Gives warm-ups and drills the ranks' rollouts, and a replacement a vLLM engine or the server's connection.",
     ),
 )

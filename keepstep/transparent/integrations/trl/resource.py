@@ -18,7 +18,7 @@ from types import ModuleType
 from typing import Any
 
 from keepstep.patching.patches import Patches
-from keepstep.transparent import notices
+from keepstep.transparent import library_limits, notices, sandbox
 from keepstep.transparent.external import takeovers
 from keepstep.transparent.external.api import ExternalResource, SilencedCall
 from keepstep.transparent.integrations import vllm
@@ -34,6 +34,10 @@ ASKED_AGAIN = (
 OLD_WEIGHTS = (
     "a new rank 0 has asked the vLLM server for rollouts before the trainer sent its weights, so they come from those "
     "that the server had. Have the trainer send its weights after every step"
+)
+OTHER_TRANSFER = (
+    "TRL sends its weights to the vLLM server through vLLM's own engine, or as a LoRA adapter, and a recovery cannot "
+    'reconnect either. Use vllm_mode="colocate" or TRL 1.20, or else vLLM 0.32 and a server without --enable-lora.'
 )
 
 _SILENCED = (
@@ -62,7 +66,7 @@ class RolloutServer(ExternalResource):
     classes = ("VLLMClient",)
     silenced = tuple(f"VLLMClient.{method}" for method in _SILENCED)
     consequence = "a job that generates on a vLLM server is unprotected"
-    _targets = ("VLLMClient.close_communicator", "broadcast_object_list")
+    _targets = ("VLLMClient.close_communicator", "VLLMGeneration._init_vllm", "broadcast_object_list")
 
     def __init__(self) -> None:
         self._connections: weakref.WeakKeyDictionary[Any, WeightConnection] = weakref.WeakKeyDictionary()
@@ -76,12 +80,22 @@ class RolloutServer(ExternalResource):
         }
         base = module.VLLMClient
         methods = {name: _override(base, name, handlers.get(name)) for name in _SILENCED}
+        if hasattr(base, "reset_encoder_cache"):  # from TRL 1.21 on, so `silenced` cannot require it
+            methods["reset_encoder_cache"] = _override(base, "reset_encoder_cache", _skip_in_sandbox)
         patches.assign(
             module, "VLLMClient", type("VLLMClient", (base,), {"__module__": self.module, **methods})
         )
         patches.function(module, "broadcast_object_list", _broadcast_rollouts)
+        patches.method(module.VLLMGeneration, "_init_vllm", self._set_up)
 
     # ---- in a rank ------------------------------------------------------------------------------
+
+    def _set_up(self, original: Callable[..., None], generation: Any, /, *args: Any, **kwargs: Any) -> None:
+        """End protection if TRL has made a client, but has not opened the connection that `reconnect` can replace."""
+        original(generation, *args, **kwargs)
+        client = getattr(generation, "vllm_client", None)
+        if client is not None and client not in self._connections:
+            library_limits.mark_unprotected(OTHER_TRANSFER)
 
     def _connect(self, original: Callable[..., Any], client: Any, /, *args: Any, **kwargs: Any) -> None:
         with vllm.recoverable(vllm.COMMUNICATOR):
@@ -113,7 +127,8 @@ class RolloutServer(ExternalResource):
             case "_get":
                 return {"data": [{"id": "unknown"}], "world_size": 1}
             case "get_server_info":
-                return {"model_config": {"logprobs_mode": "processed_logprobs", "return_sampling_mask": True}}
+                model = {"logprobs_mode": "processed_logprobs", "return_sampling_mask": True}
+                return {"model_config": model, "lora_config": None}
             case "init_communicator":
                 connection = WeightConnection(args=call.args[1:], kwargs=call.kwargs, was_silenced=True)
                 self._connections[call.args[0]] = connection
@@ -137,6 +152,11 @@ def _override(base: type, name: str, handler: Callable[..., Any] | None) -> Call
         return original(*args, **kwargs) if handler is None else handler(original, *args, **kwargs)
 
     return method
+
+
+def _skip_in_sandbox(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+    if not sandbox.active():
+        original(*args, **kwargs)
 
 
 def _arguments(call: SilencedCall) -> dict[str, Any]:
