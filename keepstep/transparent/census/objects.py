@@ -141,6 +141,9 @@ def is_stateless(function: types.FunctionType) -> bool:
 
 def function_state(function: types.FunctionType) -> list[object]:
     """Return the parts of `function` that can hold state."""
+    # From Python 3.14 on, the compiler makes these. That of a class refers to its dict, which is watched as the class.
+    if function.__code__.co_name == "__annotate__":
+        return []
     module_name = dict.get(function.__globals__, "__name__")
     attributes = function.__dict__
     # Such as a decorator's wrapper.

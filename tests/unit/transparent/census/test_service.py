@@ -1,5 +1,6 @@
 """The census against a real heap, with libraries that are defined by their source text."""
 
+import copy
 import os
 import sys
 import tempfile
@@ -122,6 +123,22 @@ def test_first_use_of_a_lazy_import_leaves_the_job_verified(rank):
     exec("double(colorsys.ONE_THIRD)", vars(library))
     rank.commit(3)
     assert rank.reports == [(True, "")]
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")
+def test_class_is_not_watched_through_the_function_that_computes_its_annotations(rank):
+    """PyTorch caches a set with `Tensor.__annotate__`, whose closure holds the dict of that class."""
+    earlier = rank.install(
+        "import functools; functions = functools.cache(lambda: {annotate})", name="earlier"
+    )
+    library = rank.install("class Sample:\n size: int")
+    earlier.annotate = library.Sample.__annotate__
+    earlier.functions()
+    del earlier.annotate
+    rank.commit()
+    copy.copy(library.Sample())  # which caches `__slotnames__` in the class
+    rank.commit(3)
+    assert (rank.adopted, rank.reports) == (set(), [(True, "")])
 
 
 def test_lock_of_a_first_progress_bar_is_not_adopted(rank, monkeypatch):
