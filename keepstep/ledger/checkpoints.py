@@ -25,6 +25,7 @@ from keepstep.checkpoint.manifest import (
     check_size,
     read_manifest,
 )
+from keepstep.system.paths import matching
 
 _LOCK_PREFIX = ".keepstep-lock-"
 _CHECKPOINT_NAME = re.compile(r"step-\d+-.+-g\d+r?")
@@ -103,7 +104,7 @@ def is_in_progress(path: Path) -> bool:
     """Return whether a running job is writing or deleting the checkpoint at `path`. Changes no file."""
     if os.path.lexists(path / layout.MANIFEST):
         return False
-    for file in path.absolute().parent.glob(f"{_LOCK_PREFIX}*"):
+    for file in matching(path.absolute().parent, f"{_LOCK_PREFIX}*"):
         is_of_run = f"-{file.name.removeprefix(_LOCK_PREFIX)}-" in path.name
         if is_of_run and _CHECKPOINT_NAME.fullmatch(path.name) and _is_held(file, deletes_stale=False):
             return True
@@ -264,7 +265,7 @@ def hold(directory: Path, run: str) -> Hold:
 
 def other_runs(directory: Path, run: str) -> list[str]:
     """Return the other runs that hold the directory."""
-    files = sorted(directory.glob(f"{_LOCK_PREFIX}*"))
+    files = matching(directory, f"{_LOCK_PREFIX}*")
     runs = {file.name.removeprefix(_LOCK_PREFIX): file for file in files}
     return [other for other, file in runs.items() if other != run and _is_held(file)]
 

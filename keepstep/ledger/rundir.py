@@ -17,7 +17,7 @@ from typing import Any
 
 from keepstep.errors import UsageError
 from keepstep.inputs.storage_errnos import STORAGE_ERRNOS
-from keepstep.system.paths import exists, is_dir
+from keepstep.system.paths import exists, is_dir, matching
 from keepstep.wire.identity import pid_scope
 from keepstep.wire.transport.tls import TlsFiles
 
@@ -102,7 +102,9 @@ class RunDirectory:
         After a failover, the new controller writes to its own subdirectory, because several nodes may share a
         run directory.
         """
-        folders = [path.parent for path in self.path.glob("controller-*-*/ledger.sqlite")]
+        folders = [
+            path for path in matching(self.path, "controller-*-*") if exists(RunDirectory(path).ledger)
+        ]
         terms = {int(term): path for path in folders if (term := path.name.split("-")[1]).isdecimal()}
         return RunDirectory(terms[max(terms)]) if terms else self
 

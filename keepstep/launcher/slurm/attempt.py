@@ -12,6 +12,7 @@ from pathlib import Path
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory, write_private
 from keepstep.platforms.slurm.container import SlurmContainer
+from keepstep.system.paths import matching
 
 FOLDER = "slurm"
 
@@ -77,12 +78,12 @@ class SlurmAttempt:
     @property
     def follows_another(self) -> bool:
         """Whether the run directory holds an earlier attempt of the same job."""
-        return self.restarts > 0 and any(self.folder.glob(f"{self.job}.*.json"))
+        return self.restarts > 0 and any(matching(self.folder, f"{self.job}.*.json"))
 
     def save(self, token: str) -> None:
         """Write the attempt and its token for the nodes, and delete the tokens of earlier ones. Raises OSError."""
         self.folder.mkdir(parents=True, exist_ok=True)
-        for stale in self.folder.glob(f"{self.job}.*.token"):
+        for stale in matching(self.folder, f"{self.job}.*.token"):
             stale.unlink(missing_ok=True)
         self._file("ended").unlink(missing_ok=True)  # Slurm reuses ids eventually
         write_private(self.token_file, token)
@@ -100,7 +101,7 @@ class SlurmAttempt:
     def earlier_requeues(self) -> list[str]:
         """Return the checkpoints that earlier attempts recorded, oldest first."""
         pattern = re.compile(rf"{re.escape(self.job)}\.([0-9]+)\.requeued-(.*)")
-        matches = (pattern.fullmatch(path.name) for path in self.folder.glob(f"{self.job}.*"))
+        matches = (pattern.fullmatch(path.name) for path in matching(self.folder, f"{self.job}.*"))
         checkpoints = {int(match[1]): match[2] for match in matches if match}
         return [checkpoints[restarts] for restarts in sorted(checkpoints) if restarts < self.restarts]
 

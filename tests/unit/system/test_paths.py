@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.system.paths import exists, is_dir, is_file
+from keepstep.ledger.checkpoints import other_runs
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.system.paths import exists, is_dir, is_file, matching
 from tests.support.lanes import ROOT
 
 
@@ -35,6 +37,29 @@ def test_storage_error_is_raised(tmp_path, monkeypatch, test, number):
         patch.setattr(Path, "stat", fail)
         with pytest.raises(OSError, match=os.strerror(number)):
             test(tmp_path)
+
+
+def test_matching_entries_include_hidden_ones(tmp_path):
+    for name in ("b.lock", ".a.lock", "c.json"):
+        (tmp_path / name).touch()
+    assert matching(tmp_path, "*.lock") == [tmp_path / ".a.lock", tmp_path / "b.lock"]
+    assert matching(tmp_path / "missing", "*") == matching(tmp_path / "c.json", "*") == []
+
+
+@pytest.mark.parametrize(
+    "look",
+    [lambda folder: other_runs(folder, "own"), lambda folder: RunDirectory(folder).latest()],
+    ids=["locks", "ledger"],
+)
+def test_directory_that_cannot_be_listed_is_not_taken_for_empty(tmp_path, monkeypatch, look):
+    def fail(*args):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "listdir", fail)
+        patch.setattr(os, "scandir", fail)
+        with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+            look(tmp_path)
 
 
 def test_source_does_not_use_the_methods_that_hide_errors():
