@@ -7,7 +7,6 @@ The layout of built-in functions is in `keepstep/patching/builtin_functions.py`,
 from __future__ import annotations
 
 import contextvars
-import copy
 import ctypes
 import dis
 import functools
@@ -877,7 +876,7 @@ def _check_loops() -> bool:
         original = (item for item in sequence)
         next(original)
         values = read_generator(original)[2]
-        if list(copy.copy(values[-LOOP_SLOTS])) != list(sequence[1:]):
+        if list(values[-LOOP_SLOTS]) != list(sequence[1:]):
             return False
     return True
 

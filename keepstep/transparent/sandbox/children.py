@@ -101,9 +101,7 @@ class Children:
         # Python makes too many reads to pass them all through this process, and often outlives the warm-up.
         is_python = os.path.basename(words[0].partition(" ")[0]).startswith("python")
         # A fork server starts loader workers for the rest of the job, and those create a file for every batch.
-        is_lasting = any(
-            word.removeprefix("import sys; ").startswith("from multiprocessing.") for word in words
-        )
+        is_lasting = guard.is_multiprocessing_child(words)
         intercepted = _Intercepted(
             writes=not (is_lasting and self._has_hooks),
             reads=not is_python,

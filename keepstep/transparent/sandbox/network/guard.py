@@ -274,11 +274,18 @@ def before_native_connection(peer: SocketAddress) -> None:
         _guard.report(str(peer), can_wait=True)
 
 
+def is_multiprocessing_child(words: Sequence[str]) -> bool:
+    """Return whether `multiprocessing` has made this command line, as for a fork server or a spawned process."""
+    return any(
+        word.startswith(("from multiprocessing.", "import sys; from multiprocessing.")) for word in words
+    )
+
+
 def watches_program(words: Sequence[str]) -> bool:
     """Return whether a program with this command line needs `before_program_contact`."""
     if _guard is None or not _guard.patches.active:
         return False
-    has_own_guard = _guard.is_drill and any("from multiprocessing." in word for word in words)
+    has_own_guard = _guard.is_drill and is_multiprocessing_child(words)
     return not has_own_guard and not downloads.is_download_command(words)
 
 
