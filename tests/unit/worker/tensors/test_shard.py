@@ -68,19 +68,23 @@ def _replicas_in(mesh: DeviceMesh, sharded: Sequence[int]) -> set[int] | None:
     return set(root.mesh[tuple(place)].flatten().tolist())
 
 
+def answer(connection, function, arguments):
+    freeze_inherited()  # hides the imported modules from the scan of the heap
+    try:
+        connection.send((function(*arguments), None))
+    except Exception as error:
+        connection.send((None, f"{type(error).__name__}: {error}"))
+
+
 def in_child(function, *arguments):
-    """Call `function` in a forked process. torch caches meshes, so a process can be built as only one rank."""
-    context = multiprocessing.get_context("fork")
+    """Call `function` in a new process. torch caches meshes, so a process can be built as only one rank.
+
+    A fork of this process could not run a backward pass once an earlier test has started autograd's threads.
+    """
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload([__name__])
     here, there = context.Pipe(duplex=False)
-
-    def answer():
-        freeze_inherited()  # hides the meshes that earlier tests left in the parent from the scan of the heap
-        try:
-            there.send((function(*arguments), None))
-        except Exception as error:
-            there.send((None, f"{type(error).__name__}: {error}"))
-
-    child = context.Process(target=answer)
+    child = context.Process(target=answer, args=(there, function, arguments))
     child.start()
     try:
         assert here.poll(60), "the child did not respond"
