@@ -57,6 +57,9 @@ NEWEST_PYTHON := $(abspath build/python-3.15/bin/python)
 WHEEL_PYTHON ?= $(PYTHON)
 RESTORE_TEST := tests/unit/transparent/snapshot/test_restore.py::test_python_state_is_restored_on_every_supported_version
 STACKS := build/stacks/site-packages
+TORCHREC := build/torchrec/site-packages
+# The tests that import TorchRec, which brings an earlier PyTorch.
+TORCHREC_TESTS := tests/stacks/test_torchrec.py tests/stacks/test_integrations.py
 KUBERNETES ?= build/kubernetes
 WITH_KUBERNETES = PATH="$(abspath $(KUBERNETES))/bin:$$PATH"
 SLURM_TESTS := tests/schedulers/slurm tests/integration/cluster/test_slurm.py tests/integration/cluster/test_srun.py \
@@ -113,7 +116,7 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: help venv venv-cuda venv-cuda-legacy stacks titan pythons kubernetes demo demo-network test retest check docs format \
-	soak soak-gpu soak-world soak-healthy fuzz mutate bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stored stacks wheel cuda cuda-newest \
+	soak soak-gpu soak-world soak-healthy fuzz mutate bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stored stacks other-stacks torchrec wheel cuda cuda-newest \
 	cuda-legacy nfs newer-slurm pythons torch without-extension plain gate promises extended newest newest-python all)
 
 help:
@@ -250,9 +253,29 @@ $(STACKS)/.installed: tests/stacks/requirements.txt | $(STAMP)
 	@$(COMPILE) $(STACKS) || true
 	@touch $@
 
-test-stacks: venv stacks
-	export DS_ACCELERATOR=cpu PYTHONPATH="$(abspath $(STACKS))" PATH="$(abspath $(STACKS))/bin:$$PATH"; \
-	$(call RUN_LANES,stacks,stacks,2)
+INSTALL_FOR_TORCHREC = $(RUN)/uv pip install -q --no-cache --python $(RUN)/python --target $(TORCHREC)
+
+# Only PyTorch gets its dependencies, for its CUDA libraries. Its Triton and TorchRec's would hide the tested ones.
+$(TORCHREC)/.installed: tests/stacks/requirements-torchrec.txt | $(STAMP)
+	rm -rf $(TORCHREC)
+	grep -v '^torch==' $(CONSTRAINTS) | $(INSTALL_FOR_TORCHREC) -c - $$(grep '^torch==' $<)
+	$(INSTALL_FOR_TORCHREC) --no-deps -r $<
+	rm -r $(TORCHREC)/triton*
+	@$(COMPILE) -j0 $(TORCHREC) || true
+	@touch $@
+
+# Argument: the folders to put before the packages of $(VENV).
+WITH_STACKS = export DS_ACCELERATOR=cpu PYTHONPATH="$(1)" PATH="$(abspath $(STACKS))/bin:$$PATH";
+
+# The gate has no case that needs TorchRec, so it saves that installation.
+test-stacks: test-other-stacks $(if $(filter-out gate,$(or $(SUITE),all)),test-torchrec)
+
+test-other-stacks: venv stacks
+	$(call WITH_STACKS,$(abspath $(STACKS))) $(call RUN_LANES,stacks,stacks,2) $(addprefix --ignore=,$(TORCHREC_TESTS))
+
+test-torchrec: venv stacks $(TORCHREC)/.installed
+	$(call WITH_STACKS,$(abspath $(TORCHREC)):$(abspath $(STACKS))) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest \
+	  $(TORCHREC_TESTS) --lane=stacks -n 2 --durations=5 --junitxml=$(JUNIT)/torchrec.xml $(SELECTION)
 
 # The wheel lane runs one test at a time and often waits for downloads, so it overlaps with the lanes that run two.
 test-gate: venv

@@ -58,7 +58,7 @@ INTEGRATIONS = (
     Integration(
         name="TorchRec",
         distributions=("torchrec",),
-        tested=("1.8",),
+        tested=("1.8", "1.9"),
         purpose="Each snapshot reads the embedding tables, which are updated during backward.",
         adapters=(
             Adapter(
