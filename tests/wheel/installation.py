@@ -47,8 +47,11 @@ class Installation:
     @classmethod
     def create(cls, folder: Path) -> Installation:
         """Make an empty environment, without even pip."""
+        # The ordinary user sees only the interpreter's real folder. A link to it, as pyenv's, may be in a closed one.
+        code = "import os, sys; print(os.path.realpath(sys.executable), end='')"
+        python = subprocess.check_output([PYTHON, "-c", code], text=True, timeout=TIMEOUT_S)
         subprocess.run(
-            [PYTHON, "-m", "venv", "--without-pip", folder / "venv"], check=True, timeout=TIMEOUT_S
+            [python, "-m", "venv", "--without-pip", folder / "venv"], check=True, timeout=TIMEOUT_S
         )
         return cls(folder)
 
