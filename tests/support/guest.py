@@ -23,6 +23,9 @@ KERNEL = INSTALLED / "usr" / "bin" / "linux.uml"
 LIBRARIES = INSTALLED / "usr" / "lib" / "x86_64-linux-gnu"
 PROGRAMS = INSTALLED / "programs"  # kmod and the NFS utilities
 MEMORY_MIB = 5632
+# Each scattered page of a guest's process is a mapping of the host's, and importing PyTorch's CUDA build takes 60,000.
+# Beyond the host's limit, the process crashes or spins.
+MIN_MAP_COUNT = 1 << 20
 SUCCESS = "the guest's command has succeeded"
 
 _INIT = """#!/bin/sh
@@ -47,6 +50,8 @@ def is_inside() -> bool:
 
 def run_in_guest(folder: Path, command: Sequence[str], timeout_s: float) -> None:
     """Run `command` as the guest's root in the project's directory, and assert that it succeeds."""
+    map_count = int(Path("/proc/sys/vm/max_map_count").read_text())
+    assert map_count >= MIN_MAP_COUNT, f"the guest needs: sysctl -w vm.max_map_count={MIN_MAP_COUNT}"
     compileall.compile_dir(ROOT / "keepstep", quiet=1)  # each process of the guest would compile it again
     init = folder / "init"
     init.write_text(
