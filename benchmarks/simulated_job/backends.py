@@ -74,6 +74,8 @@ def install() -> None:
     dist.ProcessGroupGloo = SimulatedGloo
     dist.ProcessGroupNCCL = SimulatedNccl
     dist.ProcessGroup._register_backend = lambda *arguments: None
+    # A group asks its default backend for its rank and size, if it has one.
+    dist.ProcessGroup._set_default_backend = lambda *arguments: None
     dist.ProcessGroup._get_backend = lambda *arguments: None
     # These scan the whole process, which holds the sockets and threads of other ranks too.
     gloo._listening_ports = lambda: {next(_ports)}
