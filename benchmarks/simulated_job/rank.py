@@ -169,7 +169,8 @@ class SimulatedWorker:
                 store=dist.HashStore(),
                 timeout=timedelta(seconds=DEFAULT_GROUP_TIMEOUT_S),
             )
-            request = NcclRequest(is_lazy=True) if group.uses_nccl else None
+            # `backends.py` has a stand-in only for PyTorch's earlier backend.
+            request = NcclRequest("nccl-legacy", is_lazy=True) if group.uses_nccl else None
             spec = self._collectives.groups.create_group(options, request).spec
             if group.is_used:
                 self._used_groups.append(spec)
