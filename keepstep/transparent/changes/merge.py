@@ -387,7 +387,7 @@ class HeapMerge:
         if rest.stop != was.stop and was.step == now.step:  # the script computes a limit for each pass
             self.report.keep(path, repr(rest))
             return saved
-        text = describe(path, repr(was), repr(range(was.start, now.stop, now.step)))
+        text = describe(path, _without_start(was), _without_start(now))
         self._note(ChangeKind.RANGE, iterator, ITERABLE, text, was=was, now=now)
         stop = max(rest.start, now.stop) if rest.step > 0 else now.stop
         return self._add(self._saved.table[saved[0]]._replace(meta=dumps(range(rest.start, stop, rest.step))))
@@ -507,6 +507,11 @@ def _has_text(image: Image, child: Any) -> bool:
     items = [part for item in items for part in (item if type(item) is tuple else [item])]
     texts = [str(value) for item in items if isinstance(value := plain_value(image, item), str | PurePath)]
     return any(" " not in text or os.path.exists(text) for text in texts)  # unlike the label "Epoch 1/10"
+
+
+def _without_start(loop: range) -> str:
+    """Show the range of a running loop, whose iterator may no longer know where it began."""
+    return f"range(..., {loop.stop})" if loop.step == 1 else f"range(..., {loop.stop}, {loop.step})"
 
 
 def _is_cell(node: HeapNode | None) -> bool:
