@@ -73,7 +73,7 @@ def lacks_memory_for_mirror(status: dict) -> bool:
 def growing_script() -> None:
     """The mirrors fit in shared memory, but a drill does not. Later the script needs the mirrors' memory."""
     with limited_job(shard_mib=256, nodes=1, ranks_per_node=2, spares=1) as job:
-        job.add_node("a", slots=3, limit_mib=2330)
+        job.add_node("a", slots=3, limit_mib=2960)  # for three processes with PyTorch's CUDA build
         job.wait_for("the mirrors", is_mirrored)
         job.wait_for("a dropped drill", lambda status: "host memory" in json.dumps(status["verification"]))
         GROWTH_FILE.write_text("250")
