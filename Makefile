@@ -363,7 +363,7 @@ python-%:
 
 test-pythons: $(PYTHONS:%=test-python-%)
 
-# Python 3.12 has the oldest supported PyTorch.
+# Python 3.12 has the oldest supported PyTorch. That of 3.11 still has the build locks that Keepstep removes.
 test-python-%: python-%
 	KEEPSTEP_TEST_NEEDS="$(filter-out stored-checkpoints,$(KEEPSTEP_TEST_NEEDS))" \
 	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= build/python-$*/bin/python -m pytest --junitxml=$(JUNIT)/python-$*.xml \
@@ -374,7 +374,7 @@ test-python-%: python-%
 	  tests/unit/transparent/snapshot/test_thread_effects.py tests/unit/worker/process/test_fast_checks.py \
 	  tests/unit/transparent/snapshot/test_random_heaps.py tests/unit/transparent/tensors/test_quiet_steps.py \
 	  tests/unit/transparent/snapshot/test_generated.py tests/unit/transparent/snapshot/test_new_language.py \
-	  tests/transparent/test_generated.py $(if $(filter-out 3.11,$*),tests/compat/test_checkpoints.py) \
+	  tests/transparent/test_generated.py $(if $(filter 3.11,$*),tests/transparent/test_build_locks.py,tests/compat/test_checkpoints.py) \
 	  'tests/suites/test_installed.py::TestGloo::test_passes_as_under_torchrun[replaced]' \
 	  $(foreach script,language files interpreter threads,'$(RESTORE_TEST)[$(script).py-$*]') \
 	  'tests/unit/transparent/snapshot/test_types.py::test_standard_types_are_restored_on_every_version[$*]'

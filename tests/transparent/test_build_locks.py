@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import signal
 from pathlib import Path
 
 import pytest
+from torch.utils import cpp_extension
 
 from tests.support.job import KEEPSTEP, Job
 from tests.support.needs import needs
@@ -66,4 +68,8 @@ def test_killed_drill_and_warm_up_leave_no_build_lock(tmp_path: Path) -> None:
     finally:
         job.process.terminate()
         job.exit_codes()
-    assert not (build / "lock").exists()
+    if hasattr(cpp_extension, "FileBaton"):
+        assert not (build / "lock").exists()
+    else:  # newer releases lock the file in the kernel, and leave it there
+        with open(build / "lock", "a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
