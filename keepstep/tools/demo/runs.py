@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import importlib.metadata
 import importlib.util
-import os
 import random
 import re
 import subprocess
@@ -52,7 +51,7 @@ SKIPPED = re.compile(r"keepstep: (\w+: (step \d|waiting for)|overhead: |warning:
 HISTORY_CHECKSUM = re.compile(r"; history checksum .*")
 PRINTED_LOSS = re.compile(rb"rank (\d+) step (\d+) loss (\S+)\n")  # see examples/transparent/gpt.py
 STATUS_INTERVAL_S = 0.5
-# The drills must pass before the kill. With more than two CPUs, unpaused steps could finish before them.
+# The drills must pass before the kill. They get only idle CPU time, so unpaused steps could finish before them.
 PAUSE_S = 0.2
 # Runs in its own process, because it reads the interpreter's memory.
 SELF_TEST = "import sys; from keepstep.transparent.process import cpython; sys.exit(cpython.why_frames_cannot_be_copied())"
@@ -258,7 +257,7 @@ def run_with_fault(
 ) -> tuple[RunReports, SentSignal, dict[str, Any]]:
     """Run the job that loses a rank. Return its reports, the injected signal and the incident."""
     flags = f"--nproc-per-node {RANKS} --spares {SPARES} --preload {script.preload}"
-    if script.has_drills and len(os.sched_getaffinity(0)) > 2:
+    if script.has_drills:
         script = replace(script, arguments=(*script.arguments, "--pause", str(PAUSE_S)))
     title = " ".join(["keepstep run", flags, f"examples/{script.example}", *script.arguments])
     with (
