@@ -255,7 +255,8 @@ $(STACKS)/.installed: tests/stacks/requirements.txt | $(STAMP)
 
 INSTALL_FOR_TORCHREC = $(RUN)/uv pip install -q --no-cache --python $(RUN)/python --target $(TORCHREC)
 
-# Only PyTorch gets its dependencies, for its CUDA libraries. Its Triton and TorchRec's would hide the tested ones.
+# Only PyTorch gets its dependencies, for its CUDA libraries. TorchRec's dependencies, and the Triton
+# that comes with this PyTorch, would hide the tested versions in $(VENV).
 $(TORCHREC)/.installed: tests/stacks/requirements-torchrec.txt | $(STAMP)
 	rm -rf $(TORCHREC)
 	grep -v '^torch==' $(CONSTRAINTS) | $(INSTALL_FOR_TORCHREC) -c - $$(grep '^torch==' $<)

@@ -44,6 +44,10 @@ _READS = {
 }
 
 
+def _version_of(weights):
+    return hashlib.sha256(weights).hexdigest()[:16]
+
+
 class RolloutEngine:
     """The server's state. Rollouts depend on its weights and on a seed per request, which is their first token.
 
@@ -106,7 +110,7 @@ class RolloutEngine:
             self._version = DAMAGED
             raise ConnectionError("the trainer is gone")
         # vLLM counts the elements that each layer has received, until an update is finished.
-        self._version = DAMAGED if self._is_half_loaded else hashlib.sha256(data).hexdigest()[:16]
+        self._version = DAMAGED if self._is_half_loaded else _version_of(data)
 
     def finish_weight_update(self):
         assert self._is_updating, "no update is active"
@@ -120,9 +124,7 @@ class RolloutEngine:
         pass
 
     def load_lora_adapter(self, lora_path, **_):
-        self._version = hashlib.sha256(Path(lora_path, "adapter_model.safetensors").read_bytes()).hexdigest()[
-            :16
-        ]
+        self._version = _version_of(Path(lora_path, "adapter_model.safetensors").read_bytes())
 
     def unload_lora_adapter(self, lora_name):
         pass
