@@ -140,7 +140,10 @@ class WaitWatcher:
 
     def _on_timeout(self, link: GenerationGroups, wait: Wait) -> None:
         """Do what the group's backend would. The commit barrier is not the script's, so it only ends protection."""
-        session, spec = self._session, self._issuer.table.specs[wait.group]
+        session = self._session
+        spec = self._issuer.table.specs.get(wait.group)
+        if spec is None:
+            return  # the training thread has since destroyed the group and committed, so the wait is over
         group = f"the process group of ranks {group_label(spec.ranks, 0)}"
         if wait.operation == COMMIT_BARRIER:
             session.checks.disable(LATE_RANK.format(limit_s=wait.limit_s), session.machine.step_count)

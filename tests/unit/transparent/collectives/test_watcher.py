@@ -1,10 +1,13 @@
 """The watcher ends a rank's waits only when no peer can complete them."""
 
+from datetime import timedelta
 from unittest.mock import Mock
 
 import pytest
 
 from keepstep.exit_codes import EXIT_PEER_LOST
+from keepstep.transparent.collectives.connections.timeouts import Wait
+from keepstep.transparent.collectives.groups import GroupTable
 from keepstep.transparent.collectives.watcher import WaitWatcher
 
 
@@ -52,3 +55,16 @@ def test_peers_exit_after_the_last_barrier_fails_only_a_rank_that_waits(has_pend
     link = Mock()
     watcher._on_hangup(link, "node-1")
     assert link.fail.called == is_failure
+
+
+def test_timeout_of_a_group_that_a_commit_has_just_removed_is_ignored():
+    table = GroupTable()
+    table.create([0, 1], None, timedelta(seconds=5))
+    group = table.create([0, 1], None, timedelta(seconds=5))
+    table.destroy(group.key)
+    table.commit()
+    session = Mock()
+    issuer = Mock(table=table)
+    WaitWatcher(session, issuer)._on_timeout(Mock(), Wait(group.key, "allreduce", 5.0))
+    issuer.give_up_group.assert_not_called()
+    session.terminate.assert_not_called()
