@@ -9,7 +9,7 @@ from keepstep.config.options import RunOptions
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import Ledger, LedgerReader
-from keepstep.system.paths import exists
+from keepstep.system.paths import exists, matching
 
 # What a run leaves behind, with the ledger last: an interrupted move is completed by the next launch.
 _RUN_FILES = (
@@ -57,7 +57,7 @@ def move_run_files(folder: Path, options: RunOptions) -> Path:
     target = _unused(f"{folder}/previous-")
     target.mkdir()
     for pattern in _RUN_FILES:
-        for path in list(folder.glob(pattern)):
+        for path in matching(folder, pattern):
             if not checkpoints.is_relative_to(path.resolve()):
                 path.rename(target / path.name)
     return target

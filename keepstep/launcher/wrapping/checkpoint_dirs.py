@@ -26,6 +26,7 @@ from keepstep.inputs.secret_values import conceal
 from keepstep.launcher.wrapping.context import UNFINISHED_COMMAND
 from keepstep.ledger.checkpoint_progress import read_progress
 from keepstep.ledger.checkpoints import list_checkpoints
+from keepstep.system.paths import matching
 
 RECORD = "command.json"
 _MAX_BYTES = 1 << 20
@@ -162,11 +163,16 @@ def choose_number(
         claim: Reserves a number, unless another job of this run has it.
 
     Raises:
-        UsageError: If the job could be a new one as well as a changed one.
+        UsageError: If the job could be a new one as well as a changed one, or if the storage fails.
     """
-    suffixes = (
-        path.name.removeprefix(f"{first.name}-") for path in first.parent.glob(f"{glob.escape(first.name)}-*")
-    )
+    try:
+        siblings = matching(first.parent, f"{glob.escape(first.name)}-*")
+    except OSError as error:
+        raise UsageError(
+            f"cannot list {first.parent} to find this job's checkpoints ({error.strerror}): "
+            "start the command again when the storage works"
+        ) from None
+    suffixes = (path.name.removeprefix(f"{first.name}-") for path in siblings)
     numbers = {1, *(int(suffix) for suffix in suffixes if suffix.isdecimal())}
     # Jobs are numbered without gaps, so a directory such as DIR-2024 is the user's, unless it has a record.
     owners = {

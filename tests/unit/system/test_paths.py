@@ -4,12 +4,17 @@ import errno
 import os
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from keepstep.errors import UsageError
+from keepstep.launcher.archive import move_run_files
+from keepstep.launcher.wrapping.checkpoint_dirs import JobCommand, choose_number
 from keepstep.ledger.checkpoints import other_runs
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.system.paths import exists, is_dir, is_file, matching
+from keepstep.transparent.integrations.wandb.transaction_log import earlier_parts
 from tests.support.lanes import ROOT
 
 
@@ -46,19 +51,31 @@ def test_matching_entries_include_hidden_ones(tmp_path):
     assert matching(tmp_path / "missing", "*") == matching(tmp_path / "c.json", "*") == []
 
 
+def choose_checkpoint_directory(folder):
+    job = JobCommand.of(["train.py"], ".", {})
+    choose_number(folder / "ck", job, position=2, with_changes=False, claim=lambda number: True, warn=print)
+
+
 @pytest.mark.parametrize(
-    "look",
-    [lambda folder: other_runs(folder, "own"), lambda folder: RunDirectory(folder).latest()],
-    ids=["locks", "ledger"],
+    ("look", "error_type"),
+    [
+        pytest.param(lambda folder: other_runs(folder, "own"), OSError, id="locks"),
+        pytest.param(lambda folder: RunDirectory(folder).latest(), OSError, id="ledger"),
+        pytest.param(choose_checkpoint_directory, UsageError, id="checkpoints-of-a-sweep"),
+        pytest.param(
+            lambda folder: move_run_files(folder, Mock(checkpoints=None)), OSError, id="previous-run"
+        ),
+        pytest.param(lambda folder: earlier_parts(f"{folder}/run.wandb"), OSError, id="wandb-logs"),
+    ],
 )
-def test_directory_that_cannot_be_listed_is_not_taken_for_empty(tmp_path, monkeypatch, look):
+def test_directory_that_cannot_be_listed_is_not_taken_for_empty(tmp_path, monkeypatch, look, error_type):
     def fail(*args):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "listdir", fail)
         patch.setattr(os, "scandir", fail)
-        with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+        with pytest.raises(error_type, match=os.strerror(errno.EIO)):
             look(tmp_path)
 
 

@@ -7,7 +7,10 @@ import os
 import struct
 import zlib
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import IO, Any
+
+from keepstep.system.paths import matching
 
 _BLOCK_BYTES, _FILE_HEADER_BYTES = 32768, 7
 _CHUNK = struct.Struct("<IHB")  # checksum, length, kind
@@ -56,8 +59,9 @@ def _checksum(kind: int, data: bytes) -> int:
 
 
 def earlier_parts(path: str) -> list[str]:
-    """Return the logs that lost ranks wrote at `path`, oldest first."""
-    return sorted(glob.glob(f"{glob.escape(path.removesuffix('.wandb'))}.part*.wandb"))
+    """Return the logs that lost ranks wrote at `path`, oldest first. Raises OSError if the storage fails."""
+    log = Path(path)
+    return [str(part) for part in matching(log.parent, f"{glob.escape(log.stem)}.part*.wandb")]
 
 
 def set_aside(path: str) -> None:
