@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, settings
 
 from keepstep import clock
 from keepstep.worker.process import mode, native
-from keepstep.worker.process.heap import freeze_inherited
+from keepstep.worker.process.heap import freeze_inherited, unfreeze_at_exit
 from tests.prefork import fork_by_default  # noqa: F401
 from tests.prefork.session import preforked, use_sitecustomize
 from tests.support.distribution import scheduler
@@ -28,6 +28,8 @@ settings.register_profile(
     "keepstep", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("keepstep")
+# `_small_heap` freezes the imported modules, and Triton would list its objects among them as leaks after the results.
+unfreeze_at_exit()
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # shells ignore SIGINT in background jobs
     signal.signal(signal.SIGINT, signal.default_int_handler)
