@@ -1,6 +1,6 @@
 """A job of many real ranks trains torchtitan's gpt-oss with FSDP2 and expert parallelism, and loses a node.
 
-It has eight nodes of four ranks and a spare node, and needs about 12 GB. KEEPSTEP_TEST_SHAPE=8x8 gives each node
+It has eight nodes of four ranks and a spare node, and needs about 15 GB. KEEPSTEP_TEST_SHAPE=8x8 gives each node
 eight ranks, for twice the memory, and 2x2 is enough for debugging.
 """
 

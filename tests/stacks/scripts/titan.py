@@ -1,6 +1,7 @@
 """torchtitan's own trainer and flags, with smaller debug models and CPU versions of what needs a GPU."""
 
 import dataclasses
+import functools
 import os
 import sys
 import types
@@ -99,7 +100,8 @@ class Trainer(train.Trainer):
 torch.histc = lambda values, **options: histc(values.float(), **options).to(values.dtype)
 MetricsProcessor.log, FSDPModule.set_gradient_divide_factor = log_exactly, set_factor_without_premul_sum
 attention.FlexAttentionWrapper._compiled_flex_attn = dense_attention
-attention._compiled_create_block_mask = create_block_mask
+# A CUDA build of PyTorch puts the mask on a GPU by default, even if the machine has none.
+attention._compiled_create_block_mask = functools.partial(create_block_mask, device="cpu")
 TokenChoiceTopKRouter.init_weights = init_router_with_bias
 datasets.config.HF_DATASETS_CACHE = os.path.abspath(os.environ["HF_DATASETS_CACHE"])  # it is preloaded
 train.main(Trainer)
