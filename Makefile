@@ -15,6 +15,7 @@ COMPILE := $(RUN)/python -W ignore -m compileall -qq -x 'site-packages/(.*/tests
 BUILD_NATIVE = $(1)/bin/python -m keepstep.native.build || true
 TEST_FLAGS ?=
 DEMO_FLAGS ?=
+PEERS_FLAGS ?=
 SOAK_KILLS ?= 50
 SOAK_PROCESSES ?= 5
 SOAK_FAULTS ?= 100
@@ -64,7 +65,9 @@ KUBERNETES ?= build/kubernetes
 WITH_KUBERNETES = PATH="$(abspath $(KUBERNETES))/bin:$$PATH"
 SLURM_TESTS := tests/schedulers/slurm tests/integration/cluster/test_slurm.py tests/integration/cluster/test_srun.py \
 	tests/integration/operations/test_advice.py::test_advice_under_srun
-BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control large_job scaling peers replica_check cuda_path transparent step_cost doctor_cost clocks localise collector sharded dashboard optimizations
+BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control large_job scaling replica_check cuda_path transparent step_cost doctor_cost clocks localise collector sharded dashboard optimizations
+# torchft has no build for a later Python than 3.13, and all compared systems must run under the same one.
+COMPARISON_VENV := build/venv-comparison
 
 # tests/support/lanes.py says which tests each lane has. These lanes need only $(VENV), so several of them can share
 # the imports and baseline runs of one pytest session.
@@ -116,7 +119,7 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: help venv venv-cuda venv-cuda-legacy stacks titan pythons kubernetes demo demo-network test retest check docs format \
-	soak soak-gpu soak-world soak-healthy fuzz mutate bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stored stacks other-stacks torchrec wheel cuda cuda-newest \
+	soak soak-gpu soak-world soak-healthy fuzz mutate bench bench-peers record-release clean $(addprefix test-,quick $(PLAIN_LANES) stored stacks other-stacks torchrec wheel cuda cuda-newest \
 	cuda-legacy nfs newer-slurm pythons torch without-extension plain gate promises extended newest newest-python all)
 
 help:
@@ -158,6 +161,7 @@ help:
 	@echo "make fuzz    $(FUZZ_INPUTS) corrupt or random messages for the decoder (FUZZ_INPUTS=n)"
 	@echo "make mutate  see whether unit tests catch small faults in changed lines (SINCE=commit COUNT=30 SEED=0)"
 	@echo "make bench   every benchmark; fails on a regression; figures as JSON under build/"
+	@echo "make bench-peers  only the comparison with torchft, NVRx and torchrun (needs micromamba; PEERS_FLAGS=--quick)"
 	@echo "make record-release  store what a release does in tests/compat (root; COMMIT=hash VERSION=0.3.0)"
 
 venv: $(STAMP)
@@ -442,8 +446,16 @@ bench: venv
 	@failed=; for name in $(BENCHMARKS); do \
 	  CUDA_VENV="$(CUDA_VENV)" $(RUN)/python benchmarks/$$name.py --json build/$$name.json || failed="$$failed $$name"; \
 	done; \
-	$(RUN)/python benchmarks/peers.py --long-steps || failed="$$failed peers-long"; \
+	$(MAKE) bench-peers || failed="$$failed peers"; \
 	if [ -n "$$failed" ]; then echo "failed or regressed:$$failed" >&2; exit 1; fi
+
+bench-peers: python-3.13
+	$(MAKE) venv VENV=$(COMPARISON_VENV) VENV_PYTHON=build/python-3.13/bin/python
+	$(COMPARISON_VENV)/bin/python benchmarks/peers.py --install
+	status=0; \
+	$(COMPARISON_VENV)/bin/python benchmarks/peers.py $(PEERS_FLAGS) || status=1; \
+	$(COMPARISON_VENV)/bin/python benchmarks/peers.py --long-steps $(PEERS_FLAGS) || status=1; \
+	exit $$status
 
 record-release: venv
 	$(RUN)/python -m tests.compat.record "$(COMMIT)" "$(VERSION)"

@@ -5,6 +5,7 @@ same steps, rank 1 is killed, rank 0 crashes and rank 2 hangs. Each system has o
 (comparison/systems.py) and runs once in each of three rounds. Its ratios are to the plain DDP run of the same
 round. No run is repeated or discarded.
 
+`make bench-peers` runs both workloads under a Python that all systems support.
 A full run takes about 45 minutes and writes the comparison page. The --json file is saved after every run.
 With --long-steps, a second workload with steps of about a second runs instead: the default mode, torchft and NVRx.
 That takes about 20 minutes, and writes a page of its own.
@@ -142,8 +143,12 @@ def measure(system: System, plan: Plan, log: Path) -> Result:
 
 def missing_environment(*, install: bool) -> str:
     """Return why the peers' environment cannot be used, or "" if it can."""
-    if not install and not environment.ready():
-        return "its environment is not installed; run `python benchmarks/peers.py --install`"
+    if environment.ready():
+        return ""
+    if not install:
+        return "its environment is not installed; run `make bench-peers`"
+    if reason := environment.why_unsupported():
+        return reason
     try:
         environment.prepare()
     except (subprocess.SubprocessError, OSError) as error:
@@ -207,7 +212,8 @@ def arguments(argv: Sequence[str] | None = None) -> argparse.Namespace:
 
 def main(args: argparse.Namespace) -> None:
     if args.install:
-        environment.prepare()
+        if reason := missing_environment(install=True):
+            raise SystemExit(f"cannot install the other systems: {reason}")
         return
     full, quick = (LONG, LONG_QUICK) if args.long_steps else (FULL, QUICK)
     plan = quick if args.quick else full

@@ -18,6 +18,7 @@ ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "build" / "peers-venv"
 PYTHON = FOLDER / "bin" / "python"
 STAMP = FOLDER / "installed.txt"
+NEWEST_PYTHON = (3, 13)  # of torchft's wheels
 NVRX = "nvidia-resiliency-ext"
 # NVRx supports Python 3.11 and Ubuntu 22.04 (glibc 2.35), but publishes no source archive, and no wheel for either.
 # The tags are those of its compiled extensions, for straggler detection and asynchronous checkpoints. The comparison
@@ -33,14 +34,23 @@ def pins() -> list[str]:
 
 
 def ready() -> bool:
-    """Return whether the environment exists with the pinned versions."""
-    return STAMP.exists() and STAMP.read_text() == "\n".join(pins())
+    """Return whether the environment exists with the pinned versions, and shares this one's Python and torch."""
+    return STAMP.exists() and STAMP.read_text() == _description()
+
+
+def _description() -> str:
+    return "\n".join([sys.prefix, *pins()])
+
+
+def why_unsupported() -> str | None:
+    """Return why the compared systems cannot run under this Python, or None."""
+    if sys.version_info[:2] <= NEWEST_PYTHON:
+        return None
+    return f"torchft has no build for Python {platform.python_version()}: run `make bench-peers`"
 
 
 def prepare() -> None:
-    """Create the environment if necessary. Raises CalledProcessError if pip fails."""
-    if ready():
-        return
+    """Create the environment anew. Raises CalledProcessError if pip fails."""
     print(f"creating {FOLDER.relative_to(ROOT)} with {', '.join(pins())}", flush=True)
     venv.create(FOLDER, clear=True)
     ours = Path(sysconfig.get_path("purelib"))
@@ -50,7 +60,7 @@ def prepare() -> None:
     [nvrx] = [pin for pin in pins() if pin.startswith(f"{NVRX}==")]
     _install("--no-deps", *NVRX_WHEEL, "--target", str(theirs), nvrx)
     _install(*pins())  # finds NVRx installed, and adds its dependencies for this machine
-    STAMP.write_text("\n".join(pins()))
+    STAMP.write_text(_description())
 
 
 def _install(*arguments: str) -> None:

@@ -93,6 +93,22 @@ def test_quick_run_says_which_peer_it_could_not_run(
     assert "not installed" in json.loads((tmp_path / "peers.json").read_text())["not_run"]["torchft"]
 
 
+def test_peers_are_not_installed_under_a_python_without_torchft(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(environment, "ready", lambda: False)
+    monkeypatch.setattr(environment, "prepare", lambda: pytest.fail("the environment was replaced"))
+    monkeypatch.setattr(environment, "NEWEST_PYTHON", (3, sys.version_info.minor - 1))
+    with pytest.raises(SystemExit, match=r"torchft has no build for Python .*make bench-peers"):
+        peers.main(peers.arguments(["--install"]))
+
+
+def test_peers_of_another_environment_are_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(environment, "STAMP", tmp_path / "installed.txt")
+    environment.STAMP.write_text(environment._description())
+    assert environment.ready()
+    monkeypatch.setattr(sys, "prefix", str(tmp_path))
+    assert not environment.ready()
+
+
 def test_keepstep_runs_with_default_flags_and_one_spare(tmp_path: Path) -> None:
     commands = []
 
