@@ -122,9 +122,9 @@ class Network(Namespaces):
         self.add(CONTROLLER)
         return self.controller_on(CONTROLLER)
 
-    def limit(self, name: str, mbit_s: float) -> None:
-        """Limit the rate at which this host sends to the others."""
-        shaper = f"tbf rate {mbit_s}mbit burst 256k latency 20ms"
+    def limit(self, name: str, mbit_s: float, *, burst_kb: int = 256) -> None:
+        """Limit the rate at which this host sends to the others. The queue holds one burst and 20 ms of traffic."""
+        shaper = f"tbf rate {mbit_s}mbit burst {burst_kb}k latency 20ms"
         run_tool(*f"tc -n {self.space(name)} qdisc replace dev eth0 root {shaper}".split())
 
     def drop_from(self, name: str) -> None:

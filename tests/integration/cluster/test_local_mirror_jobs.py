@@ -88,7 +88,8 @@ def test_rebuild_over_a_slow_link_outlasts_the_hang_timeout(
     ):
         job.wait_for_spares(["warm"], 300)
         local.settle(job, 0)
-        links.limit("node1", 2)
+        # At this rate, the default burst queues packets for a second, and probes then find the node unreachable.
+        links.limit("node1", 2, burst_kb=40)
         local.signal_rank(job, 1)
         local.assert_ends_like(job, baseline)
         local.assert_no_step_lost(job)
