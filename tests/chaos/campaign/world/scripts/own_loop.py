@@ -24,7 +24,11 @@ else:
 optimizer = torch.optim.AdamW(model.parameters())
 samples = workload.Samples()
 os.makedirs("out", exist_ok=True)
-for batch in DataLoader(samples, workload.BATCH_SIZE, sampler=DistributedSampler(samples), num_workers=1):
+sampler = DistributedSampler(samples)
+# Python 3.14's default start method would run this whole script again in the worker.
+for batch in DataLoader(
+    samples, workload.BATCH_SIZE, sampler=sampler, num_workers=1, multiprocessing_context="fork"
+):
     (0.5 * model(**batch)["loss"]).backward()
     optimizer.step()
     optimizer.zero_grad()
