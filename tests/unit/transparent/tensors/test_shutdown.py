@@ -11,7 +11,7 @@ import pytest
 # `os` is imported before Keepstep, so its globals are cleared later. Only modules that are still referenced
 # are cleared at all, which holds for those of a worker.
 SCRIPT = """
-import os, sys, torch
+import atexit, gc, os, sys, torch
 from keepstep.transparent.tensors import state
 from tests.support.tensor_ranks import LARGE, Job, Script, _started
 
@@ -25,6 +25,7 @@ class CleansUp:
         self.gradient.add_(1.0)
         self.write(1, b"cleaned up")
 
+atexit.unregister(gc.freeze)  # the tests' sitecustomize registers it
 job = Job(Script, LARGE)
 job.train(2)
 script = job.survivor.script
