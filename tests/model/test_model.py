@@ -28,6 +28,7 @@ def test_invariants_hold_in_every_state(suite: str, name: str) -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(600)  # the longest search takes a minute on a core of its own
 @pytest.mark.parametrize(("suite", "name"), mutants(slow=False))
 def test_mutant_violates_an_invariant_that_the_original_satisfies(suite: str, name: str) -> None:
     mutant = SUITES[suite].mutants[name]
