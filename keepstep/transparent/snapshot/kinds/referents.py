@@ -505,6 +505,9 @@ class ReferentCheck:
         """Return what the description leaves out without a reason, or None."""
         if description.kind not in _CHECKED_KINDS or not (referents := gc.get_referents(obj)):
             return None
+        # Python 3.12 keeps the frame of a generator that was closed before its start, although it can never run.
+        if description.kind == "generator" and cpython.generator_is_finished(obj):
+            return None
         if description.kind == "rule" and type(obj).__dictoffset__:
             referents += cpython.instance_dict(obj).values()
         types = frozenset(map(id, map(type, referents)))

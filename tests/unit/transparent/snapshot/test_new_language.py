@@ -1,4 +1,4 @@
-"""Snapshots of what Python 3.15 has added to the language, or runs in another way."""
+"""Snapshots of what recent versions of Python have added to the language, or run in another way."""
 
 import sys
 
@@ -30,6 +30,20 @@ def test_loops_over_built_in_sequences_continue_at_their_positions(tmp_path):
             if task == 0:
                 queue.append(7)
         report(seen)
+    """
+    assert_restorable(write_script(tmp_path, script), tmp_path)
+
+
+def test_generator_that_was_closed_before_its_start_is_not_reported(tmp_path):
+    """On Python 3.12, such a generator still refers to its arguments."""
+    script = """
+        def batches(rows):
+            yield from rows
+        unused = batches([1, 2])
+        unused.close()
+        for step in range(4):
+            commit()
+        report(list(unused))
     """
     assert_restorable(write_script(tmp_path, script), tmp_path)
 
