@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import _posixsubprocess
 import _thread
+import atexit
 import contextlib
 import ctypes
 import errno
@@ -143,6 +144,37 @@ def _opened_here(action: Any, files: contextlib.ExitStack) -> Any:
     return action
 
 
+class _Listener:
+    """The descriptor that receives a filter's calls. It is closed at the latest after the exit handlers.
+
+    Python then stops the thread that answers, but still runs finalizers. One of those may wait for a program, as
+    that of the resource tracker of `multiprocess` does. Without a listener, the program's calls fail instead of
+    waiting forever.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self.descriptor = descriptor
+        self.is_open = True
+        self._pid = os.getpid()
+        # A handler of our own could run before others that need their programs. But Python releases the handlers'
+        # arguments only after the last handler has run.
+        atexit.register(bool, _CalledOnRelease(self.close))
+
+    def close(self) -> None:
+        # A forked child may have reused the number.
+        if self.is_open and os.getpid() == self._pid:
+            self.is_open = False
+            os.close(self.descriptor)
+
+
+@dataclass(frozen=True, slots=True)
+class _CalledOnRelease:
+    function: Callable[[], None]
+
+    def __del__(self) -> None:
+        self.function()
+
+
 class _Starter:
     """The thread with the filter, and the one that answers it. Raises OSError if the kernel refuses."""
 
@@ -159,7 +191,7 @@ class _Starter:
         except OSError:
             self.close()
             raise
-        _thread.start_new_thread(self._serve, (listener,))
+        _thread.start_new_thread(self._serve, (_Listener(listener),))
 
     def run(self, function: Callable[[], Any], *, blocks: bool = False) -> Any:
         result: Future[Any] = Future()
@@ -184,14 +216,14 @@ class _Starter:
         while (task := self._tasks.get()) is not None:
             task()
 
-    def _serve(self, listener: int) -> None:
+    def _serve(self, listener: _Listener) -> None:
         """Answer calls until no process has the filter any more."""
         poller = select.poll()
-        poller.register(listener, select.POLLIN)
-        while poller.poll()[0][1] & select.POLLIN:
+        poller.register(listener.descriptor, select.POLLIN)
+        while poller.poll()[0][1] & select.POLLIN and listener.is_open:
             with contextlib.suppress(OSError):  # the caller was killed or interrupted
-                self._answer(listener)
-        os.close(listener)
+                self._answer(listener.descriptor)
+        listener.close()
 
     def _answer(self, listener: int) -> None:
         notification = bytearray(_NOTIFICATION.size)

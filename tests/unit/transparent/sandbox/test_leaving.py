@@ -196,3 +196,36 @@ def test_process_exits_although_a_program_ends_during_its_finalization(site):
 
         sys.modules["finalizer"] = Finalizer()
     """)
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+def test_finalizer_may_wait_for_a_program_that_opens_a_file(site, leaves):
+    """The resource tracker of `multiprocess` is such a program. Python has stopped the thread that would answer it."""
+    site.run(rf"""
+        import signal
+        signal.alarm(30)  # ends a deadlock
+        sandbox.enter()
+        command = ["sh", "-c", "echo; read line; : >/dev/null"]
+        program = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        program.stdout.readline()
+        if {leaves}:
+            sandbox.leave()
+
+        class Finalizer:
+            def __del__(self, program=program, waitpid=os.waitpid):
+                program.stdin.close()
+                waitpid(program.pid, 0)
+
+        sys.modules["finalizer"] = Finalizer()
+    """)
+
+
+def test_program_can_write_during_the_last_exit_handler(site):
+    site.run(r"""
+        import atexit
+        atexit.register(lambda: program.communicate(b"\n"))  # handlers run in reverse order
+        sandbox.enter()
+        program = subprocess.Popen(["sh", "-c", "read line; echo saved >result"], stdin=subprocess.PIPE)
+        sandbox.leave()
+    """)
+    assert (site.cwd / "result").read_text() == "saved\n"
