@@ -5,10 +5,10 @@ import sys
 
 import pytest
 
-from keepstep.controller import verify_ledger
 from keepstep.errors import UsageError
 from keepstep.ledger.store import Ledger, LedgerReader
 from tests.compat.record import releases
+from tests.support.standalone_verifier import read_standalone
 
 IMPORTS = """
 import itertools, pathlib, sys, time
@@ -47,7 +47,7 @@ def test_live_ledger_of_a_release_is_read_from_another_machine(release, file_ser
                 chain = LedgerReader(remote).verify()
                 assert chain.flaw is None
                 assert chain.entries >= written
-        assert len(verify_ledger.read(str(remote))[0]) == 600
+        assert len(read_standalone(remote)[0]) == 600
         with pytest.raises(UsageError, match="another controller"):
             Ledger(path)
         writer.kill()

@@ -17,6 +17,7 @@ from keepstep.ledger.store import Ledger, LedgerReader
 from tests.compat import interface
 from tests.compat.interface import cli
 from tests.compat.released import RELEASES, assert_nothing_removed
+from tests.support.standalone_verifier import read_standalone
 
 pytestmark = pytest.mark.usefixtures("in_a_copy")
 
@@ -86,7 +87,7 @@ def test_released_ledger_with_a_tail_is_read_whole_and_continued() -> None:
     texts = ["in the database", "in the tail", "with another", "in one transaction"]
     assert b"in the tail" not in path.read_bytes()
     assert [entry.value()["text"] for entry in LedgerReader(path).entries()] == texts
-    assert len(verify_ledger.read(str(path))[0]) == len(texts)
+    assert len(read_standalone(path)[0]) == len(texts)
     with Ledger(path, take_over=True) as ledger:
         ledger.append("note", {"text": "continued"})
     chain = LedgerReader(path).verify()

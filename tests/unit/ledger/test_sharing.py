@@ -10,7 +10,6 @@ import subprocess
 import sys
 import tarfile
 import threading
-import types
 from pathlib import Path
 
 import pytest
@@ -19,6 +18,7 @@ from keepstep.controller import verify_ledger
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.ledger import files, store, writer_lock
 from keepstep.ledger.store import Ledger, LedgerReader, LedgerWriteFailed
+from tests.support.standalone_verifier import read_standalone
 from tests.support.waiting import wait_until
 
 NAME = "ledger.sqlite"
@@ -43,14 +43,7 @@ def path(tmp_path):
 def length(path):
     """Verify the ledger with both readers, and return its number of entries."""
     chain = LedgerReader(path).verify()
-    # The standalone program leaves its connection to its exit. Here, later tests would find the file open.
-    with contextlib.ExitStack() as opened, pytest.MonkeyPatch.context() as patch:
-
-        def connect(*args, **options):
-            return opened.enter_context(contextlib.closing(sqlite3.connect(*args, **options)))
-
-        patch.setattr(verify_ledger, "sqlite3", types.SimpleNamespace(connect=connect))
-        rows, head = verify_ledger.read(str(path))
+    rows, head = read_standalone(path)
     assert chain.flaw is None
     assert verify_ledger.first_flaw(rows, head) is None
     assert head == (chain.entries, chain.head)

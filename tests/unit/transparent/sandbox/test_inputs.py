@@ -278,6 +278,13 @@ def inputs(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(storage_errors, "find_lost_directory", storage_errors.find_lost_directory)
     inputs = ProcessInputs()
+    examine = inputs.reads.held._examine
+
+    def examine_own(path, location):
+        """Leave out the files that earlier tests have left open in this process."""
+        return examine(path, location) if Path(path).is_relative_to(tmp_path) else None
+
+    inputs.reads.held._examine = examine_own
     inputs.reads.recording = recording.InputRecording(inputs.known.own, str(tmp_path), started_ns=2**63)
     inputs.known.use_times_of(History(2**63))
     return inputs
