@@ -74,8 +74,15 @@ def consoles(*runs: Outcome) -> str:
     return "".join(path.read_text() for run in runs for path in run.folder.glob("*.txt"))
 
 
-def printed_steps(*runs: Outcome) -> set[tuple[str, ...]]:
-    return set(re.findall(r"step: +(\d+) .*?loss: +(\S+) .*?grad_norm: +(\S+)", consoles(*runs)))
+def printed_steps(output: str) -> set[tuple[str, ...]]:
+    return set(re.findall(r"step: +(\d+) .*?loss: +(\S+) .*?grad_norm: +(\S+)", output))
+
+
+def last_steps_of_lost_nodes(run: Outcome) -> set[tuple[str, ...]]:
+    """Return the last step in the log of each worker whose agent was killed, and so may not have shown it."""
+    workers = [worker for sent in run.kills if sent.kill.node for worker in sent.workers]
+    logs = [path for worker in workers for path in run.folder.glob(f"*/logs/worker-{worker}.stdout")]
+    return {max(printed_steps(path.read_text()), key=lambda line: int(line[0])) for path in logs}
 
 
 def loss_curve(run: Outcome) -> list[tuple[int, float]]:
@@ -93,8 +100,9 @@ def structured_log(run: Outcome, rank: int) -> Counter[tuple[int, str, str | Non
 
 
 def assert_logs_are_complete(baseline: Outcome, first: Outcome, resumed: Outcome) -> None:
-    assert len(printed_steps(baseline)) == len(loss_curve(baseline)) == STEPS
-    assert printed_steps(first, resumed) == printed_steps(baseline)
+    steps = printed_steps(consoles(baseline))
+    assert len(steps) == len(loss_curve(baseline)) == STEPS
+    assert printed_steps(consoles(first, resumed)) | last_steps_of_lost_nodes(first) == steps
     assert loss_curve(resumed) == loss_curve(baseline)
     # A thread writes the structured log, so it shows both attempts at the code between two commit points.
     restored = [incident["target"] for incident in first.incidents + resumed.incidents]
