@@ -71,5 +71,6 @@ class Image:
             "/opt/python": sys.prefix,
             "/opt/source/keepstep": str(CHECKOUT / "keepstep"),
             "/opt/source/sitecustomize.py": str(CHECKOUT / "tests/prefork/sitecustomize.py"),
+            "/opt/source/fork_by_default.py": str(CHECKOUT / "tests/prefork/fork_by_default.py"),
             **self.files,
         }
