@@ -147,9 +147,9 @@ def _opened_here(action: Any, files: contextlib.ExitStack) -> Any:
 class _Listener:
     """The descriptor that receives a filter's calls. It is closed at the latest after the exit handlers.
 
-    Python then stops the thread that answers, but still runs finalizers. One of those may wait for a program, as
-    that of the resource tracker of `multiprocess` does. Without a listener, the program's calls fail instead of
-    waiting forever.
+    Python then stops the thread that answers, but still runs `__del__` methods, which may wait for a filtered
+    program. For example, `multiprocess` waits for its resource tracker. Once the descriptor is closed, the
+    program's calls fail with ENOSYS instead of waiting forever.
     """
 
     def __init__(self, descriptor: int) -> None:
@@ -157,7 +157,7 @@ class _Listener:
         self.is_open = True
         self._pid = os.getpid()
         # A handler of our own could run before others that need their programs. But Python releases the handlers'
-        # arguments only after the last handler has run.
+        # arguments only after the last handler has run. So the argument does the work, and `bool` does nothing.
         atexit.register(bool, _CalledOnRelease(self.close))
 
     def close(self) -> None:
@@ -169,6 +169,8 @@ class _Listener:
 
 @dataclass(frozen=True, slots=True)
 class _CalledOnRelease:
+    """Calls `function` when the last reference to this object is dropped."""
+
     function: Callable[[], None]
 
     def __del__(self) -> None:
@@ -217,7 +219,7 @@ class _Starter:
             task()
 
     def _serve(self, listener: _Listener) -> None:
-        """Answer calls until no process has the filter any more."""
+        """Answer calls until no process has the filter any more, or the listener is closed."""
         poller = select.poll()
         poller.register(listener.descriptor, select.POLLIN)
         while poller.poll()[0][1] & select.POLLIN and listener.is_open:
