@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
+import multiprocessing
 import os
 import sys
 import threading
@@ -107,6 +109,23 @@ def garbage() -> None:
     assert_child_survives()
 
 
+def assert_loader_worker_survives() -> None:
+    child = multiprocessing.get_context("fork").Process()
+    child.start()
+    child.join()
+    assert child.exitcode == 0
+
+
+def argument_of_an_exit_handler() -> None:
+    atexit.register(len, [recorded_event()])
+    assert_loader_worker_survives()
+
+
+def owner_of_an_exit_handler() -> None:
+    atexit.register({"event": recorded_event()}.clear)
+    assert_loader_worker_survives()
+
+
 def shutdown_of_the_child() -> None:
     # The globals of a real module may happen to outlive the shutdown.
     sys.modules["keepstep.holder"] = ModuleType("keepstep.holder")
@@ -122,6 +141,8 @@ def shutdown_of_the_child() -> None:
         read_ahead_of_another_thread,
         frame_and_exception_of_another_thread,
         garbage,
+        argument_of_an_exit_handler,
+        owner_of_an_exit_handler,
     ],
 )
 def test_child_frees_no_inherited_object(lane: Lane, case: Callable[[], None]) -> None:
