@@ -72,6 +72,10 @@ def combined_figures(figures: Mapping[str, float]) -> dict[str, float]:
     ]
     # Under torchrun, a job may promote no object at all. So the jobs' rates are added before they are divided.
     protected, plain = map(math.fsum, zip(*collections, strict=True)) if measured else (0.0, 0.0)
+    if not plain and len(measured) == len(WORKLOADS):
+        # Python 3.13 and later collect less often. The rate that one collection of the middle generation in each job
+        # would give is above torchrun's, so the ratio is then a lower bound.
+        plain = math.fsum(figures[f"{name}_detectable_full_collections"] for name in measured)
     if plain:
         combined["full_collections_ratio"] = protected / plain
     if measured:

@@ -85,6 +85,7 @@ def queued_figures(folder: Path, workload: QueuedWorkload) -> dict[str, float]:
         "scaled_added": slowdown(steps_s(turns["transparent"], scaled_s), steps_s(baseline, scaled_s)).added,
         "torchrun_slowest_ms": 1000 * slowdown(baseline_s, baseline_s).slowest_s,
         "torchrun_full_collections": 1000 * full_collections_per_step(baseline),
+        "detectable_full_collections": 1000 / (MIDDLE_COLLECTIONS * _rank_steps(baseline)),
     }
     for mode, prefix in zip(MODES, ("", "aware_"), strict=True):
         slowed = slowdown(steps_s(turns[mode], workload.device_s), baseline_s)
@@ -120,10 +121,14 @@ def control_figures(control: Sequence[Turn], baseline: Sequence[Turn], device_s:
 def full_collections_per_step(turns: Sequence[Turn]) -> float:
     """Return how often a rank collects fully in the long run. A short run has too few such collections to count."""
     reports = [report for turn in turns for report in turn]
-    steps = sum(len(report["steps"]) + 1 for report in reports)  # a turn's first step is not in its report
     by_count: float = sum(report["middle_collections"] for report in reports) / MIDDLE_COLLECTIONS
     by_size: float = sum(report["promoted"] / report["old_objects"] for report in reports) / PROMOTED_SHARE
-    return min(by_count, by_size) / steps
+    return min(by_count, by_size) / _rank_steps(turns)
+
+
+def _rank_steps(turns: Sequence[Turn]) -> int:
+    """Return the sum of all ranks' steps. A turn's first step is not in its report."""
+    return sum(len(report["steps"]) + 1 for turn in turns for report in turn)
 
 
 def _take_turns(jobs: Mapping[str, SteppedJob], count: int) -> dict[str, list[Turn]]:

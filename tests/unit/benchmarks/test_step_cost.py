@@ -79,6 +79,7 @@ def job_figures(name, *, added, status_added, collections, torchrun_collections)
         "status_added": status_added,
         "full_collections": collections,
         "torchrun_full_collections": torchrun_collections,
+        "detectable_full_collections": 0.25,
     }
     return {f"{name}_{key}": value for key, value in figures.items()}
 
@@ -104,6 +105,15 @@ def test_7b_job_is_the_narrow_job_plus_the_shards_mirror():
             "status_error": 0.3,
         }
     )
+
+
+def test_ratio_of_collections_is_a_lower_bound_if_torchrun_has_none():
+    figures = {}
+    for workload in step_cost.WORKLOADS:
+        figures |= job_figures(
+            workload.name, added=0.1, status_added=0.1, collections=1, torchrun_collections=0
+        )
+    assert step_cost.combined_figures(figures)["full_collections_ratio"] == pytest.approx(4)
 
 
 @pytest.mark.parametrize(("figures", "names"), [(SHARD, []), (VISION, ["status_error"])])
