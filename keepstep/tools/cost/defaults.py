@@ -10,8 +10,8 @@ from keepstep.tools.cost.analysis import hours
 from keepstep.tools.cost.inputs import MINUTE_H, SECOND_H
 
 # benchmarks/fill_readme.py writes these three from benchmarks/published.json. The times are those added to a step.
-MIRRORED_ADDED_S = 0.0392
-REPLICATED_ADDED_S = 0.00971
+MIRRORED_ADDED_S = 0.0445
+REPLICATED_ADDED_S = 0.0163
 RECOVERY_STEPS = 3.4
 
 # A replacement runs the script's setup, which no benchmark of Keepstep can know.

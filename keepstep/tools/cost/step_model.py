@@ -9,11 +9,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 # benchmarks/fill_readme.py writes these from benchmarks/published.json. The host's times are those that a GPU waits.
-DDP_HOST_MS = 4.52
-AWARE_DDP_HOST_MS = 0.954
-SHARDED_HOST_MS = 5.84
-MIRROR_HOST_MS = 2.09
-AWARE_MIRROR_HOST_MS = 4.82
+DDP_HOST_MS = 7.24
+AWARE_DDP_HOST_MS = 1.76
+SHARDED_HOST_MS = 9.96
+MIRROR_HOST_MS = 3.3
+AWARE_MIRROR_HOST_MS = 9.26
 MIRROR_KERNELS_MS_PER_GB = 4
 
 LOCAL_BYTES_PER_S = 20e9  # assumed from each GPU to host memory
