@@ -105,7 +105,6 @@ def main() -> None:
     options = parser.parse_args()
     dist.init_process_group("gloo")
     rank = dist.get_rank()
-    report_saves()
     torch.manual_seed(0)
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(WIDTH, WIDTH))
     optimizer = torch.optim.AdamW(model.parameters())
@@ -120,5 +119,7 @@ def main() -> None:
         end_turn(options.address, rank=rank, step=step)
 
 
+# A loader worker that is not forked, as by default from Python 3.14 on, runs only this file's top level.
+report_saves()
 if __name__ == "__main__":
     main()
