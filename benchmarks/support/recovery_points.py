@@ -82,11 +82,19 @@ def _measure(folder: Path, points: Sequence[str]) -> dict[str, float]:
 
 
 def await_spare(job: SteppedJob) -> None:
-    """Wait until the spare and the prestarted processes have finished their imports."""
+    """Wait until the spare and the prestarted processes have finished their imports.
+
+    The health policy may have given the spare to a migration, which needs further steps to end.
+    """
     deadline_s = time.monotonic() + SETTLE_TIMEOUT_S
-    while not (job.is_quiet() and any(worker["state"] == "warm" for worker in job.status()["workers"])):
-        if time.monotonic() > deadline_s:
-            raise SystemExit(f"no spare was ready within {SETTLE_TIMEOUT_S:.0f} s")
+    while time.monotonic() < deadline_s:
+        is_quiet = job.is_quiet()
+        status = job.status()
+        if status["moves"]:
+            job.advance()
+        elif is_quiet and any(worker["state"] == "warm" for worker in status["workers"]):
+            return
+    raise SystemExit(f"no spare was ready within {SETTLE_TIMEOUT_S:.0f} s")
 
 
 if __name__ == "__main__":
