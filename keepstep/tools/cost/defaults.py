@@ -12,7 +12,7 @@ from keepstep.tools.cost.inputs import MINUTE_H, SECOND_H
 # benchmarks/fill_readme.py writes these three from benchmarks/published.json. The times are those added to a step.
 MIRRORED_ADDED_S = 0.0445
 REPLICATED_ADDED_S = 0.0163
-RECOVERY_STEPS = 3.4
+RECOVERY_STEPS = 4.3
 
 # A replacement runs the script's setup, which no benchmark of Keepstep can know.
 SETUP_H = 3 * MINUTE_H
