@@ -14,6 +14,7 @@ from keepstep.exit_codes import EXIT_FAILED, EXIT_INCONCLUSIVE, EXIT_TEMPFAIL
 
 POLL_S = 0.1
 MAX_SILENCE_S = 60.0  # enough for a controller's restart
+INCIDENT_WAIT_S = 10.0
 _REHEARSAL_EXIT_CODES = {
     RehearsalStage.AGREED: 0,
     RehearsalStage.DIFFERED: EXIT_FAILED,
@@ -89,13 +90,25 @@ def follow_rehearsal(job: Job, number: int, limit_s: float, flags: str, *, as_js
     if rehearsal and rehearsal["incident"]:
         echo(f"more: keepstep incidents show {rehearsal['incident']}{flags}", err=as_json)
         with contextlib.suppress(RequestFailed):  # the job may just have ended
-            incident = find_incident(job, rehearsal["incident"]) if as_json else None
+            wait_s = 0.0 if exit_code is None else INCIDENT_WAIT_S
+            incident = _await_closed_incident(job, rehearsal["incident"], wait_s) if as_json else None
     if as_json:
         echo_json({"rehearsal": rehearsal, "incident": incident})
     if exit_code is None:
         warn(f"the result of rehearsal {number} is not known yet: see `keepstep status{flags}`")
         return EXIT_TEMPFAIL if limit_s else 0
     return exit_code
+
+
+def _await_closed_incident(job: Job, number: int, wait_s: float) -> dict[str, Any]:
+    """Return an incident once it is closed, or as it is after `wait_s`.
+
+    The status can show a rehearsal's result before the ledger has stored the end of its incident.
+    """
+    until_s = time.monotonic() + wait_s
+    while (incident := find_incident(job, number))["state"] == "open" and time.monotonic() < until_s:
+        time.sleep(WATCH_INTERVAL_S)
+    return incident
 
 
 def _rehearsal_changes(job: Job, number: int, until_s: float) -> Iterator[dict[str, Any]]:

@@ -42,3 +42,30 @@ def test_wait_ends_at_its_limit(monkeypatch, capsys, limit_s, exit_code):
 def test_long_silence_leaves_the_result_unknown(monkeypatch):
     monkeypatch.setattr(progress, "MAX_SILENCE_S", 0)
     assert follow(monkeypatch, [None]) == 75
+
+
+def printed_incident(monkeypatch, capsys, stage, states):
+    """Return the incident in the command's JSON, if the job reports these states for it in turn."""
+    rehearsal = {"number": 1, "stage": stage, "detail": "text", "incident": 1}
+    status = {"live": True, "exit_code": None, "rehearsal": rehearsal}
+    answers = iter(states)
+    monkeypatch.setattr(progress, "status_of", lambda job, most: status)
+    monkeypatch.setattr(progress, "find_incident", lambda job, number: {"state": next(answers)})
+    monkeypatch.setattr(progress, "WATCH_INTERVAL_S", 0)
+    progress.follow_rehearsal(None, 1, 0, "", as_json=True)
+    return json.loads(capsys.readouterr().out)["incident"]
+
+
+def test_result_waits_for_the_end_of_its_incident(monkeypatch, capsys):
+    assert printed_incident(monkeypatch, capsys, "differed", ["open", "open", "closed"]) == {
+        "state": "closed"
+    }
+
+
+def test_unknown_result_does_not_wait_for_its_incident(monkeypatch, capsys):
+    assert printed_incident(monkeypatch, capsys, "restarting", ["open"]) == {"state": "open"}
+
+
+def test_wait_for_the_incident_ends_at_its_limit(monkeypatch, capsys):
+    monkeypatch.setattr(progress, "INCIDENT_WAIT_S", 0)
+    assert printed_incident(monkeypatch, capsys, "failed", ["open"]) == {"state": "open"}
