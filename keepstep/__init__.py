@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from keepstep.transparent.external.api import SilencedCall as SilencedCall
     from keepstep.transparent.external.api import register_resource as register_resource
 
-__version__ = "0.7.0.dev0"
+__version__ = "0.8.0.dev0"
 __all__ = ["ExternalResource", "KeepstepError", "Run", "SilencedCall", "init", "register_resource"]
 
 
