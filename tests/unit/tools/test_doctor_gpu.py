@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, astuple, replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
 
-from benchmarks import budgets
 from keepstep.cli.main import run
 from keepstep.client.step_reports import RunReports, StepReport
-from keepstep.tools.cost import step_model
 from keepstep.tools.doctor.gpu import gpu_results
 from keepstep.worker.process.counters import WorkerCounters
 from tests.integration.jobs import keepstep
@@ -39,7 +37,6 @@ FSDP = gpu_results.KillTrial(
     plain_before=RESULT,
     plain_after=RESULT,
 )
-JOB = step_model.ModelledJob(layout="ddp", plain_step_s=0.1, gradient_bytes=4 * 10**8, mirrored_bytes=0)
 
 
 def reports(changed: str = "", since: int = 0) -> RunReports:
@@ -96,53 +93,11 @@ def test_tcp_fallback_and_high_overhead_warn() -> None:
     check = gpu_results.transfer_rate([KILL], reports("fell_back", 4))
     assert (check.outcome, check.figures) == ("warning", {"transfer_bytes_per_s": 500})
     assert gpu_results.transfer_rate([KILL], reports()).outcome == "ok"
-    assert [gpu_results.overhead(step_s, JOB).outcome for step_s in (0.102, 0.15)] == ["ok", "warning"]
+    checks = [gpu_results.overhead(replace(RESULT, step_s=step_s), RESULT) for step_s in (1.02, 1.5)]
+    assert [check.outcome for check in checks] == ["ok", "warning"]
 
 
-@pytest.fixture
-def round_model(monkeypatch: pytest.MonkeyPatch) -> None:
-    figures = {
-        "DDP_HOST_MS": 4,
-        "AWARE_DDP_HOST_MS": 1,
-        "SHARDED_HOST_MS": 6,
-        "MIRROR_HOST_MS": 3,
-        "AWARE_MIRROR_HOST_MS": 7,
-        "MIRROR_KERNELS_MS_PER_GB": 5,
-    }
-    for name, value in figures.items():
-        monkeypatch.setattr(step_model, name, value)
-
-
-@pytest.mark.parametrize(
-    ("changes", "parts_ms"),
-    [
-        ({}, (4, 0, 0)),
-        ({"is_model_aware": True}, (1, 0, 0)),
-        ({"layout": "hsdp"}, (6, 0, 0)),
-        ({"mirrored_bytes": 6e8}, (7, 3, 20)),
-        ({"mirrored_bytes": 6e8, "is_model_aware": True}, (8, 3, 20)),
-        ({"mirrored_bytes": 6e8, "layout": "fsdp"}, (9, 3, 0)),
-        ({"mirrored_bytes": 6e8, "layout": "graph"}, (9, 3, 20)),
-        ({"mirrored_bytes": 6e8, "layout": "fsdp", "network_bytes_per_s": 1e9}, (9, 3, 500)),
-    ],
-)
-def test_prediction_follows_the_job(round_model: None, changes: dict, parts_ms: tuple) -> None:
-    prediction = step_model.predict_step(replace(JOB, **changes))
-    assert [1000 * part_s for part_s in astuple(prediction)] == pytest.approx(parts_ms)
-
-
-@pytest.mark.parametrize(
-    ("step_s", "result"), [(0.1005, "refutes"), (0.102, "confirms"), (0.108, "confirms"), (0.11, "refutes")]
-)
-def test_measured_overhead_confirms_or_refutes_the_model(
-    round_model: None, step_s: float, result: str
-) -> None:
-    check = gpu_results.overhead(step_s, JOB, "transparent_")
-    assert f"the model predicts +4.0%, which this {result}" in check.found
-    assert check.figures["transparent_predicted_step_overhead"] == pytest.approx(0.04)
-
-
-def test_prediction_has_the_ranks_counts_as_inputs_and_drills_are_left_out(round_model: None) -> None:
+def test_overhead_is_measured_without_the_drills() -> None:
     def row(**counted: float) -> dict:
         counters = asdict(WorkerCounters(**counted))
         memory = {"peak_bytes": 1, "driver_bytes": 1, "gradient_bytes": 10**8}
@@ -158,22 +113,13 @@ def test_prediction_has_the_ranks_counts_as_inputs_and_drills_are_left_out(round
     protected = gpu_results.RunResult.of_ranks(
         [row(mirrored_bytes=8e9, network_s=4, drill_s=16), row(mirrored_bytes=4e9, network_s=4)]
     )
-    check, _ = gpu_results.costs(protected, RESULT, "fsdp", "fsdp_")
-    assert "to mirror 200 MB at a measured 1 GB/s, with 100 MB of gradients" in check.found
+    check, _ = gpu_results.costs(protected, RESULT, "fsdp_")
+    assert check.found.endswith("each step sends 200 MB to a mirror, over TCP at 1 GB/s")
     assert check.figures["fsdp_step_overhead"] == pytest.approx(0.1)
-    assert check.figures["fsdp_predicted_step_overhead"] == pytest.approx(0.01)
-
-
-def test_model_has_the_published_figures() -> None:
-    published = budgets.read_published()["doctor_cost"]
-    constants = {name: getattr(step_model, name.upper()) for name in published}
-    assert len(constants) == 6 and constants == pytest.approx(published, rel=0.005), (
-        "run benchmarks/fill_readme.py"
-    )
 
 
 def test_failed_pin_fails_the_memory_check_of_any_job() -> None:
-    _, memory = gpu_results.costs(replace(RESULT, pin_error="error 2"), RESULT, "ddp")
+    _, memory = gpu_results.costs(replace(RESULT, pin_error="error 2"), RESULT)
     assert memory.outcome == "failed" and "error 2" in memory.found
 
 
@@ -210,7 +156,7 @@ def test_sharded_checks_need_evidence(changes: dict[str, object], problems: dict
 
 
 def test_memory_outside_tensors_is_reported() -> None:
-    _, memory = gpu_results.costs(replace(RESULT, driver_bytes=800), RESULT, "ddp")
+    _, memory = gpu_results.costs(replace(RESULT, driver_bytes=800), RESULT)
     assert memory.figures == {"extra_device_bytes": 0, "extra_driver_bytes": 300}
 
 

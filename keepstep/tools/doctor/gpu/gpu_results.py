@@ -8,7 +8,6 @@ from typing import Any
 
 from keepstep.client.step_reports import RunReports
 from keepstep.core.text import size
-from keepstep.tools.cost.step_model import ModelledJob, predict_step
 from keepstep.tools.doctor.host import Check
 
 RANKS_FOR_ORDER = 3  # a sum of two terms is the same in either order
@@ -16,9 +15,6 @@ HIGH_OVERHEAD = 0.10
 HIGH_SLOWDOWN = 0.25
 HIGH_GROWTH_BYTES = 256 << 20
 HIGH_COLLECTIVE_RATIO = 3.0
-# The model's times are those of another host, and the means of two runs differ by some noise.
-MODEL_FACTOR = 2.0
-STEP_NOISE = 0.01
 ONE_QUEUE_JOBS = ("fsdp-one-queue", "hsdp-one-queue")
 REPORT = "report this as a bug, and attach the archive"
 _NOT_PINNED = "a mirror's memory could not be pinned"
@@ -199,41 +195,23 @@ def transfer_rate(trials: Sequence[RecoveryTrial], reports: RunReports) -> Check
     )
 
 
-def overhead(protected_s: float, job: ModelledJob, prefix: str = "") -> Check:
-    """Compare the step times with and without protection, and their difference with the model's.
-
-    `prefix` starts the names of the check and its figures.
-    """
-    plain_s = job.plain_step_s
-    share = protected_s / plain_s - 1
-    prediction = predict_step(job)
-    predicted = prediction.added_s / plain_s
-    is_confirmed = predicted / MODEL_FACTOR - STEP_NOISE <= share <= predicted * MODEL_FACTOR + STEP_NOISE
+def overhead(protected: RunResult, plain: RunResult, prefix: str = "") -> Check:
+    """Compare the step times with and without protection. `prefix` starts the names of the check and its figures."""
+    share = protected.step_s / plain.step_s - 1
     found = (
-        f"{share:+.1%} ({1000 * protected_s:.1f} ms per step, {1000 * plain_s:.1f} ms unprotected); "
-        f"the model predicts {predicted:+.1%}, which this {'confirms' if is_confirmed else 'refutes'}\n"
-        f"predicted per step: {1000 * prediction.host_s:.1f} ms on the host"
+        f"{share:+.1%} ({1000 * protected.step_s:.1f} ms per step, {1000 * plain.step_s:.1f} ms unprotected)"
     )
-    if job.mirrored_bytes:
-        found += (
-            f", {1000 * prediction.kernels_s:.1f} ms of kernels and {1000 * prediction.wait_s:.1f} ms of waiting "
-            f"to mirror {size(round(job.mirrored_bytes))} at {'a measured' if job.network_bytes_per_s else 'an assumed'} "
-            f"{size(round(job.bytes_per_s))}/s, with {size(job.gradient_bytes)} of gradients that leave "
-            + ("at the commit barrier" if job.sends_at_barrier else "during backward")
-        )
-    else:
-        found += ", and no mirror"
     figures = {
-        "step_s": protected_s,
+        "step_s": protected.step_s,
         "step_overhead": share,
-        "predicted_step_overhead": predicted,
-        "predicted_host_s": prediction.host_s,
-        "predicted_kernels_s": prediction.kernels_s,
-        "predicted_wait_s": prediction.wait_s,
-        "gradient_bytes": job.gradient_bytes,
-        "mirrored_bytes": job.mirrored_bytes,
-        "mirror_bytes_per_s": job.bytes_per_s,
+        "gradient_bytes": protected.gradient_bytes,
+        "mirrored_bytes": protected.mirrored_bytes,
     }
+    if protected.mirrored_bytes:
+        found += f"; each step sends {size(round(protected.mirrored_bytes))} to a mirror"
+    if protected.network_bytes_per_s:
+        found += f", over TCP at {size(round(protected.network_bytes_per_s))}/s"
+        figures["mirror_bytes_per_s"] = protected.network_bytes_per_s
     return Check(
         f"{prefix}step overhead".replace("_", " "),
         "warning" if share > HIGH_OVERHEAD else "ok",
@@ -242,22 +220,14 @@ def overhead(protected_s: float, job: ModelledJob, prefix: str = "") -> Check:
         figures={
             **{prefix + name: value for name, value in figures.items()},
             # Both modes compare DDP with the same run.
-            f"{prefix.removeprefix('transparent_')}unprotected_step_s": plain_s,
+            f"{prefix.removeprefix('transparent_')}unprotected_step_s": plain.step_s,
         },
     )
 
 
-def costs(protected: RunResult, plain: RunResult, layout: str, prefix: str = "") -> Iterator[Check]:
+def costs(protected: RunResult, plain: RunResult, prefix: str = "") -> Iterator[Check]:
     """Report a job's step time and memory against torchrun's. The job without a `prefix` is the model-aware one."""
-    job = ModelledJob(
-        layout=layout,
-        is_model_aware=not prefix,
-        plain_step_s=plain.step_s,
-        gradient_bytes=protected.gradient_bytes,
-        mirrored_bytes=protected.mirrored_bytes,
-        network_bytes_per_s=protected.network_bytes_per_s,
-    )
-    yield overhead(protected.step_s, job, prefix)
+    yield overhead(protected, plain, prefix)
     tensor_bytes = max(0, protected.peak_bytes - plain.peak_bytes)
     driver_bytes = max(0, protected.driver_bytes - plain.driver_bytes)
     found = (

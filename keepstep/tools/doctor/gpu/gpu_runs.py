@@ -258,7 +258,7 @@ class GpuTest:
         self._wait_for_timed_steps(job, layout)
         protected = self._result(name, f"{layout}-before")
         plain = self._result(BASELINES[layout], f"{layout}-before")
-        yield from gpu_results.costs(protected, plain, layout, f"{name}_")
+        yield from gpu_results.costs(protected, plain, f"{name}_")
 
     def _kill_trial(self, job: LaunchedJob, layout: str) -> KillTrial:
         name = job.run_dir.name
@@ -308,7 +308,7 @@ class GpuTest:
         baseline.reader.poll()
         yield gpu_results.exactness(baseline.reader.reports, job.reader.reports, steps)
         yield from gpu_results.costs(
-            self._result("baseline", "ddp"), self._result(BASELINES["ddp"], "ddp-before"), "ddp"
+            self._result("baseline", "ddp"), self._result(BASELINES["ddp"], "ddp-before")
         )
 
     def _trial(self, job: LaunchedJob, name: str, rank: int) -> gpu_results.RecoveryTrial:
