@@ -1,4 +1,4 @@
-"""Count the GPUs that workers can use, and warn when a node has more slots than that."""
+"""Count the GPUs that workers can use, and share them or warn when a node has more slots than that."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from keepstep.core.devices import OTHER_VENDORS_DEVICES
 from keepstep.core.text import counted
 from keepstep.errors import UsageError
 from keepstep.inputs.messages import warn
+from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE, loopback_variables, must_share
 
 DEV = Path("/dev")
 DRIVER = "libcuda.so.1"
@@ -76,18 +77,34 @@ def _warn_once(message: str) -> None:
     warn(message)
 
 
-def warn_of_shortage(slots: int, log_line: Callable[[str, str], None]) -> None:
+def sharing_variables(slots: int, environ: Mapping[str, str], *, is_alone: bool) -> dict[str, str]:
+    """Return the workers' variables for `--share-gpus`, which has no effect with enough GPUs or with none.
+
+    The first node decides for all, because a replacement must find its tensors' device under the same index.
+
+    Raises:
+        UsageError: If the driver is installed but does not work.
+    """
+    gpus = visible_gpus()
+    if not must_share(slots, gpus):
+        return {}
+    variables = {SHARED_GPUS_VARIABLE: str(gpus), "KEEPSTEP_LOCAL_RANK_IS_VIRTUAL": "1"}
+    return variables | loopback_variables(environ) if is_alone else variables
+
+
+def warn_of_shortage(slots: int, log_line: Callable[[str, str], None], *, may_share: bool) -> None:
     """Check in the background, since the driver can take seconds. Not an error: the job may train on the CPU."""
 
     def check() -> None:
         with contextlib.suppress(UsageError):  # workers that need the driver report its failure
-            if 0 < (gpus := visible_gpus()) < slots:
+            if must_share(slots, gpus := visible_gpus()):
                 log_line(
                     f"this node has {slots} slots but {counted(gpus, 'visible GPU')}. In a GPU job, each rank "
                     "and each spare needs its own GPU: lower --nproc-per-node, --spares or --slots, or add a "
-                    "--spare-node. To train on the CPU, set CUDA_VISIBLE_DEVICES to an empty value.",
+                    "--spare-node. To try the job on shared GPUs, use keepstep run --share-gpus. To train on "
+                    "the CPU, set CUDA_VISIBLE_DEVICES to an empty value.",
                     "warning",
                 )
 
-    if slots > 1:
+    if slots > 1 and not may_share:
         threading.Thread(target=check, name="keepstep-gpu-count", daemon=True).start()

@@ -17,6 +17,7 @@ from keepstep.agent.workers.environment import launcher_variables
 from keepstep.config.addresses import MASTER_PORT, Endpoint, is_loopback, parse_endpoint
 from keepstep.config.auth import Credentials, missing_token_error, resolve_controller, resolve_credentials
 from keepstep.config.failover_state import FailoverState
+from keepstep.config.gpu_count import sharing_variables
 from keepstep.config.health import DEFAULT_SOURCES, SourceOptions, resolve_sources
 from keepstep.config.network import NetworkOptions, resolve_network
 from keepstep.config.node_rank import find_node_rank
@@ -76,6 +77,7 @@ class NodeOptions:
     signal_grace_s: float = SIGNAL_GRACE_S
     signals: tuple[signal.Signals, ...] = DEFAULT_SIGNALS
     numa_binding: str | None = None
+    may_share_gpus: bool = False
     net_address: str | None = None  # None: the networks of the controller and the job
     net_traffic_class: int | None = None
     net_port: int = 0
@@ -210,6 +212,9 @@ def resolve_run_options(
     exclusions_dir = settings["exclusions_dir"] and (directory / settings["exclusions_dir"]).absolute()
     inherited["exclusions_dir"] = exclusions_dir
     scheduler = scheduler_variables(command, settings, environ)
+    sharing = {}
+    if node is not None and node.may_share_gpus:
+        sharing = sharing_variables(node.slots, environ, is_alone=endpoint is None)
     return RunOptions(
         script=script,
         args=args,
@@ -249,6 +254,7 @@ def resolve_run_options(
         failover_settings=failover_settings(inherited),
         signals=settings["signals_to_handle"],
         env=launcher_variables(environ)
+        | sharing
         | ({SCHEDULER_VARIABLE: scheduler.encode()} if scheduler.shared or scheduler.strides else {})
         | exported(
             given,
@@ -383,6 +389,7 @@ def _node(
         labels={**own, **settings["labels"]},
         advertise=settings["advertise"] or given.get("local_addr"),
         run_dir=None,
+        may_share_gpus=settings["share_gpus"],
         shown_slots=ranks_filter(given.get("local_ranks_filter")),
         sources=sources,
         trust=trust,

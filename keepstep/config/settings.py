@@ -208,6 +208,15 @@ SETTINGS = (
         torchrun=True,
     ),
     Setting(
+        name="share-gpus",
+        group=Group.JOB,
+        commands=RUN_ONLY,
+        parse=parsers.yes_or_no,
+        default_text="no",
+        description="Let ranks and spares share the GPUs if there are too few, to try a script. Each then has "
+        "LOCAL_RANK=0.",
+    ),
+    Setting(
         name="spares",
         group=Group.SPARES,
         commands=JOB_COMMANDS,

@@ -68,6 +68,7 @@ from keepstep.ledger.rundir import RunDirectory, new_token, refresh_names
 from keepstep.ledger.signing import HeadRecorder
 from keepstep.ledger.store import Ledger
 from keepstep.platforms.slurm.preemption import Slurm
+from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE, describe_sharing
 from keepstep.system.paths import exists
 from keepstep.wire.messages import JobSpec
 from keepstep.wire.transport.auth import read_token, view_token
@@ -394,7 +395,12 @@ class _Job:
         """Run the embedded agent, and notify the controller when it exits for any reason."""
         reason = "the agent has ended"
         name = node.name or "node0"
-        await asyncio.to_thread(gpu_count.warn_of_shortage, node.slots, self.terminal.log_line)
+        log_line = self.terminal.log_line
+        if shared_gpus := self._options.env.get(SHARED_GPUS_VARIABLE):
+            log_line(describe_sharing(node.slots, int(shared_gpus)))
+        await asyncio.to_thread(
+            gpu_count.warn_of_shortage, node.slots, log_line, may_share=node.may_share_gpus
+        )
         try:
             self._embedded_agent = Agent(
                 await asyncio.to_thread(

@@ -185,7 +185,9 @@ class _Node:
         assert node.trust.token is not None
         host = ControllerHost(node.trust, log_line)
         await host.adopt(run_dir, name)
-        await asyncio.to_thread(gpu_count.warn_of_shortage, node.slots, log_line)
+        await asyncio.to_thread(
+            gpu_count.warn_of_shortage, node.slots, log_line, may_share=node.may_share_gpus
+        )
         self._exit.agent = Agent(
             await asyncio.to_thread(
                 agent_config,

@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import sys
 
+from keepstep.agent.workers.environment import command_line
 from keepstep.config.options import RunOptions
 from keepstep.config.settings import DEFAULT_SIGNALS
 from keepstep.errors import UsageError
+from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE, torchrun_arguments
 
 
 def torchrun_command(options: RunOptions) -> list[str]:
@@ -39,11 +41,14 @@ def torchrun_command(options: RunOptions) -> list[str]:
         where += ["--numa-binding", options.node.numa_binding]
     if options.signals != DEFAULT_SIGNALS:
         where += ["--signals-to-handle", ",".join(one.name for one in options.signals)]
+    torchrun = [sys.executable, "-m", "torch.distributed.run", *where]
+    size = ["--nproc-per-node", str(options.ranks_per_node)]
+    if shared_gpus := options.env.get(SHARED_GPUS_VARIABLE):
+        return [*torchrun, *size, *torchrun_arguments(int(shared_gpus), command_line(options))]
     if "KEEPSTEP_LOCAL_RANK_IS_VIRTUAL" in options.env:
-        where += ["--virtual-local-rank"]
+        torchrun += ["--virtual-local-rank"]
     return [
-        *(sys.executable, "-m", "torch.distributed.run", *where),
-        *("--nproc-per-node", str(options.ranks_per_node), *how, options.script),
+        *(*torchrun, *size, *how, options.script),
         *(["--"] if options.args[:1] == ("--",) else []),  # torchrun drops the first
         *options.args,
     ]

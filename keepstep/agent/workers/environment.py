@@ -9,6 +9,7 @@ import zlib
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Literal, Protocol
 
 from keepstep.core.actions import StartBackfill
 from keepstep.core.devices import visible_devices
@@ -23,6 +24,7 @@ from keepstep.core.types import ScriptSaves
 from keepstep.errors import UsageError
 from keepstep.inputs.placement_variables import node_numbers
 from keepstep.platforms.scheduler_variables import SCHEDULER_VARIABLE, SchedulerVariables
+from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE, slot_variables
 from keepstep.wire.messages import JobSpec
 from keepstep.wire.transport.tls import TlsFiles
 
@@ -76,7 +78,18 @@ class WorkerPlacement:
     must_load: ScriptSaves | None = None
 
 
-def command_line(spec: JobSpec) -> list[str]:
+class ScriptLaunch(Protocol):
+    """A job's spec or its launcher's options."""
+
+    @property
+    def launch(self) -> Literal["script", "module", "program"]: ...
+    @property
+    def script(self) -> str: ...
+    @property
+    def args(self) -> tuple[str, ...]: ...
+
+
+def command_line(spec: ScriptLaunch) -> list[str]:
     """Return the command for `spec.launch`: a script, a module (python -m) or a program (run directly)."""
     match spec.launch:
         case "script":
@@ -169,7 +182,9 @@ def _add_slot_variables(env: dict[str, str], spec: JobSpec, slot: int) -> None:
     )
     if "TORCH_NCCL_ASYNC_ERROR_HANDLING" not in env:  # overriding this default needs no notice
         env["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = env["KEEPSTEP_NCCL_ERROR_HANDLING_DEFAULT"] = "1"
-    if env.get("KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"):
+    if shared_gpus := env.get(SHARED_GPUS_VARIABLE):
+        env.update(slot_variables(env, slot, int(shared_gpus), os.getpid()))
+    elif env.get("KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"):
         devices = visible_devices(env.get("CUDA_VISIBLE_DEVICES"))
         if devices is not None and slot >= len(devices):
             raise UsageError(f"--virtual-local-rank: CUDA_VISIBLE_DEVICES has no device for slot {slot}")

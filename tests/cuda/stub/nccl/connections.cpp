@@ -31,8 +31,10 @@ RankInfo describe_rank() {
   static const bool has_cumem = variable("NCCL_CUMEM_ENABLE") != "0";
   std::string tuning;
   for (const char* name : kTuningVariables) tuning += variable(name) + "\n";
+  static const auto& named_host = immortal<std::string>() = variable("NCCL_HOSTID");
+  std::string host = named_host.empty() ? variable("KEEPSTEP_NODE") : named_host;
   std::hash<std::string> hash;
-  return {.gpu_hash = hash(std::to_string(physical_device()) + " " + variable("KEEPSTEP_NODE")),
+  return {.gpu_hash = hash(std::to_string(physical_device()) + " " + host),
           .tuning_hash = hash(tuning),
           .connects_at_run_time = connects_at_run_time,
           .has_cumem = has_cumem};
