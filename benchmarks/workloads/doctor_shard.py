@@ -12,14 +12,14 @@ import torch
 from benchmarks.doctor_cost import DDP
 from benchmarks.support.kernel_costs import BYTES_PER_S
 from benchmarks.workloads.mirrored_shard import MirroredModel, mirror_figures, start_meter
-from keepstep.cli.commands.doctor import GPU_STATE_MB
 from keepstep.model_aware.doctor_workload import LAYERS, width_for
+from keepstep.tools.doctor.gpu.gpu_plan import STATE_MB
 
 
 def main(steps: int, output: Path) -> None:
     """Split the time that the mirror adds into a part that grows with its traffic, and one that does not."""
     meter = start_meter()
-    width = width_for(GPU_STATE_MB)
+    width = width_for(STATE_MB)
     model = MirroredModel(
         modules=[[(width, width), (width,)]] * LAYERS,
         compute_s=DDP.device_s,

@@ -35,14 +35,12 @@ from keepstep.worker.process import counters
 LAYERS = 4
 BYTES_PER_PARAMETER = 12  # float32 weight and two AdamW moments
 MAX_BATCH = 4096
-WARM_UP_STEPS, TIMED_STEPS = 12, 40  # DDP synchronizes in its first ten steps
 PAUSE_S = 0.25
 MAX_STEPS = 10_000  # frees the GPUs eventually if `doctor` itself is killed
 FAULTS = {"kill": signal.SIGKILL, "hang": signal.SIGSTOP}
 FAULT_DELAY_S = 1.0
 DIRECT_ELEMENTS = 1 << 19  # 2 MiB, which is more than the collective log copies
 SMALL_ELEMENTS = 256
-COLLECTIVES_PER_STEP = 1000
 QUEUED_COLLECTIVES = 10
 TRANSFERS = 200  # of one layer's size, about a tenth of a second over NVLink
 EAGER_STEPS = 2
@@ -116,9 +114,9 @@ class SmallCollectives:
         self.wrong = 0
         self.total_s = 0.0
 
-    def run(self) -> None:
+    def run(self, count: int) -> None:
         ranks = dist.get_world_size()
-        terms = torch.arange(COLLECTIVES_PER_STEP * SMALL_ELEMENTS, device="cuda") + self.count
+        terms = torch.arange(count * SMALL_ELEMENTS, device="cuda") + self.count
         sums = terms + dist.get_rank()
         parts = sums.split(SMALL_ELEMENTS)
         torch.cuda.synchronize()
@@ -180,22 +178,23 @@ class Training:
         counters.COUNTERS.start_interval()
         self._started_s = time.perf_counter()
 
-    def finish_measuring(self, results: Path, name: str) -> None:
+    def finish_measuring(self, results: Path, name: str, steps: int) -> None:
         """Write the cost of a step, and a checksum of the weights."""
         torch.cuda.synchronize()
-        step_s = (time.perf_counter() - self._started_s) / TIMED_STEPS
+        step_s = (time.perf_counter() - self._started_s) / steps
         # PyTorch keeps the memory that it has freed, so the driver still sees the peak.
         free_bytes, total_bytes = torch.cuda.mem_get_info()
         weight = next(self.model.parameters())
         write_result(
             results,
             name,
-            steps=TIMED_STEPS,
+            steps=steps,
             step_s=step_s,
             counters=dataclasses.asdict(counters.COUNTERS),
             gradient_bytes=sum(local_part(parameter).nbytes for parameter in self.model.parameters()),
             peak_bytes=torch.cuda.max_memory_allocated(),
             driver_bytes=total_bytes - free_bytes,
+            free_bytes=free_bytes,
             weights=checksum(self.model.parameters()),
             shards=weight.device_mesh.shape[-1] if isinstance(weight, DTensor) else 1,
             variables={
@@ -243,17 +242,21 @@ class GraphedTraining(Training):
 
     def start_measuring(self) -> None:
         if self.graph is None:
-            raise RuntimeError(f"no CUDA graph was captured within {WARM_UP_STEPS} steps")
+            raise RuntimeError("no CUDA graph was captured before the timed steps")
         super().start_measuring()
 
 
-def train_model_aware(results: Path, state_mb: int, steps: int | None) -> None:
+def train_model_aware(options: argparse.Namespace) -> None:
+    results = options.results
+    steps = options.steps
     run = keepstep.init(backend="auto")
-    training = Training(state_mb)
+    training = Training(options.state_mb)
     probes = training.probes()
     run.protect(model=training.model, optimizer=training.optimizer)
-    for step in run.steps(until=MAX_STEPS if steps is None else steps + WARM_UP_STEPS + TIMED_STEPS):
-        if steps is not None and step.number == steps + WARM_UP_STEPS:
+    for step in run.steps(
+        until=MAX_STEPS if steps is None else steps + options.warm_up_steps + options.timed_steps
+    ):
+        if steps is not None and step.number == steps + options.warm_up_steps:
             training.start_measuring()
         with step:
             loss = training.loss()
@@ -270,41 +273,40 @@ def train_model_aware(results: Path, state_mb: int, steps: int | None) -> None:
                     fell_back=float(counters.COUNTERS.has_transfer_fallen_back),
                 )
             training.update()
-    training.finish_measuring(results, "ddp")
+    training.finish_measuring(results, "ddp", options.timed_steps)
 
 
-def train_unmodified(
-    results: Path,
-    layout: str,
-    *,
-    state_mb: int,
-    kill_step: int,
-    kills_in_transfer: bool,
-    collectives_s: float,
-) -> None:
-    """Time the steps before and after `kill_step`. Then add small collectives to the steps for `collectives_s`."""
-    training = GraphedTraining(state_mb) if layout == "graph" else Training(state_mb, layout)
+def train_unmodified(options: argparse.Namespace, layout: str) -> None:
+    """Time the steps before and after the kill. With FSDP2, then add small collectives to the steps for a while."""
+    results = options.results
+    kill_step = options.kill_step
+    collectives_s = options.collectives_s if layout == "fsdp" else 0.0
+    training = GraphedTraining(options.state_mb) if layout == "graph" else Training(options.state_mb, layout)
     probes = training.probes()  # model-aware mode holds them too
     collectives = SmallCollectives()
-    end_step = kill_step + WARM_UP_STEPS + TIMED_STEPS
-    measurements = {WARM_UP_STEPS + TIMED_STEPS: "before", end_step: "after"}
+    end_step = kill_step + options.warm_up_steps + options.timed_steps
+    measurements = {options.warm_up_steps + options.timed_steps: "before", end_step: "after"}
     until_s = math.inf
     for step in itertools.count():
-        if step + TIMED_STEPS in measurements:
+        if step + options.timed_steps in measurements:
             training.start_measuring()
         if step in measurements:
-            training.finish_measuring(results, f"{layout}-{measurements[step]}")
+            training.finish_measuring(results, f"{layout}-{measurements[step]}", options.timed_steps)
         if step >= end_step:
             if not collectives_s or on_any_rank(time.monotonic() > until_s):
                 break
             until_s = min(until_s, time.monotonic() + collectives_s)
-            collectives.run()
+            collectives.run(options.collectives_per_step)
         if step == kill_step and layout in ("fsdp", "hsdp"):
             # After a direct collective all survivors restart in place, however small the model is.
             all_reduced(torch.ones(DIRECT_ELEMENTS, device="cuda")).sum().item()
         backward = training.backward if layout == "graph" else training.loss().backward
-        transfers = training.start_transfers() if step == kill_step and kills_in_transfer else []
-        if step == kill_step and not kills_in_transfer and dist.get_rank() == dist.get_world_size() - 1:
+        transfers = training.start_transfers() if step == kill_step and options.kills_in_transfer else []
+        if (
+            step == kill_step
+            and not options.kills_in_transfer
+            and dist.get_rank() == dist.get_world_size() - 1
+        ):
             time.sleep(FAULT_DELAY_S)  # the other GPUs then wait for this rank when it is killed
         backward()
         while transfers:
@@ -318,8 +320,8 @@ def train_unmodified(
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("results", type=Path)
-    parser.add_argument("--state-mb", type=int, required=True)
-    parser.add_argument("--kill-step", type=int, required=True)
+    for flag in ("--state-mb", "--warm-up-steps", "--timed-steps", "--kill-step", "--collectives-per-step"):
+        parser.add_argument(flag, type=int, required=True)
     parser.add_argument("--kills-in-transfer", action="store_true")
     parser.add_argument("--steps", type=int)
     parser.add_argument("--layouts", nargs="+", choices=("ddp", "fsdp", "hsdp", "graph"))
@@ -335,18 +337,11 @@ def main() -> None:
         dist.init_process_group("nccl")
         on_any_rank(False)  # so that each layout's memory includes the default group's communicator
         for layout in options.layouts:
-            train_unmodified(
-                options.results,
-                layout,
-                state_mb=options.state_mb,
-                kill_step=options.kill_step,
-                kills_in_transfer=options.kills_in_transfer,
-                collectives_s=options.collectives_s if layout == "fsdp" else 0.0,
-            )
+            train_unmodified(options, layout)
             gc.collect()
             torch.cuda.empty_cache()
     else:
-        train_model_aware(options.results, options.state_mb, options.steps)
+        train_model_aware(options)
     dist.destroy_process_group()
 
 

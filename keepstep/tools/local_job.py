@@ -26,10 +26,15 @@ from typing import Any
 import psutil
 
 from keepstep.client.step_reports import ReportReader, StepReport
-from keepstep.errors import KeepstepError, WireError
+from keepstep.config.gpu_count import sharing_variables
+from keepstep.core.text import counted
+from keepstep.errors import KeepstepError, UsageError, WireError
 from keepstep.launcher.tracebacks import last_lines
 from keepstep.ledger.incidents import read_incidents
 from keepstep.ledger.rundir import RunDirectory
+from keepstep.ledger.store import LedgerReader
+from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE
+from keepstep.system.paths import is_file
 from keepstep.wire.memory.shared_memory import WorkerSegment, segment_path
 from keepstep.wire.memory.standstill import StandstillWait
 
@@ -68,19 +73,62 @@ def kill_worker(job: str, worker: int, pid: int, *, node: str, warn: Callable[[s
     return True
 
 
-def _wait_for_standstill(processes: Sequence[psutil.Process]) -> None:
+def _wait_for_standstill(processes: Sequence[psutil.Process], action: str) -> None:
     """Wait until the end of the workers among `processes` can fault no GPU."""
     folders = set()
     for process in processes:
         with contextlib.suppress(psutil.Error, OSError, KeyError):  # it has exited, or is not a worker
             folders.add(Path(process.environ()["KEEPSTEP_PAGE"]).parent)
     for folder in folders:
-        StandstillWait("the job is killed", None, functools.partial(print, file=sys.stderr)).run(folder)
+        StandstillWait(action, None, functools.partial(print, file=sys.stderr)).run(folder)
 
 
 POLL_S = 0.02
 END_GRACE_S = 15.0
 REQUEST_TIMEOUT_S = 2.0
+SHARING = {"KEEPSTEP_SHARE_GPUS": "1"}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GpuSharing:
+    """How the jobs of one command share too few GPUs.
+
+    Attributes:
+        variables: For each job's environment. With them, a baseline shares even if it would fit without its spares.
+            It has to, because NCCL's sums depend on how the ranks are connected.
+        summary: The line that tells the user.
+    """
+
+    gpus: int
+    variables: Mapping[str, str]
+    summary: str
+
+
+def find_sharing(*, ranks: int, spares: int) -> GpuSharing | None:
+    """Return how a job must share the visible GPUs, or None if there are enough or none."""
+    try:
+        variables = sharing_variables(ranks + spares, os.environ, is_alone=True)
+    except UsageError:  # the script may train on the CPU, and otherwise reports the driver's failure itself
+        return None
+    if not variables:
+        return None
+    gpus = int(variables[SHARED_GPUS_VARIABLE])
+    workers = counted(ranks, "rank") + (f" and {counted(spares, 'spare')}" if spares else "")
+    summary = f"{workers} share {counted(gpus, 'GPU')}, each with LOCAL_RANK=0."
+    return GpuSharing(gpus=gpus, variables=SHARING | variables, summary=summary)
+
+
+def read_notes(run_dir: Path, about: str) -> list[dict[str, Any]]:
+    """Return the notes of one kind that a job has written into its ledger so far."""
+    ledger = RunDirectory(run_dir).ledger
+    if not is_file(ledger):
+        return []
+    try:
+        with LedgerReader(ledger) as reader:
+            bodies = [entry.value() for entry in reader.entries() if entry.kind == "note"]
+    except UsageError:
+        return []  # still being created
+    return [body for body in bodies if body.get("about") == about]
 
 
 class JobFailed(KeepstepError):  # noqa: N818  # an outcome rather than a bug
@@ -246,11 +294,17 @@ class LaunchedJob:
     # ---- fault injection ------------------------------------------------------------------------
 
     def send_signal(
-        self, rank: int, number: signal.Signals = signal.SIGKILL, pids: Mapping[int, int] | None = None
+        self,
+        rank: int,
+        number: signal.Signals = signal.SIGKILL,
+        pids: Mapping[int, int] | None = None,
+        *,
+        waits_for_gpus: bool = False,
     ) -> SentSignal:
         """Send a signal to the worker that last reported for `rank`.
 
         If timing matters, pass a recent result of `workers` as `pids` to skip the process scan.
+        With `waits_for_gpus`, the signal follows once the worker's end can fault no other GPU.
         """
         pids = self.workers() if pids is None else pids
         self.reader.poll()
@@ -258,6 +312,8 @@ class LaunchedJob:
         pid = pids.get(newest.worker) if newest else None
         if newest is None or pid is None:
             raise JobFailed(f"no live worker runs rank {rank}:\n{self.last_output()}")
+        if waits_for_gpus:
+            _wait_for_standstill([psutil.Process(pid)], f"rank {rank} is killed")
         at_s = time.time()
         os.kill(pid, number)
         return SentSignal(rank=rank, worker=newest.worker, pid=pid, signal=number, at_s=at_s)
@@ -275,7 +331,7 @@ class LaunchedJob:
         try:
             self._process.wait(END_GRACE_S)
         except subprocess.TimeoutExpired:
-            _wait_for_standstill(family)
+            _wait_for_standstill(family, "the job is killed")
             self._process.kill()
             for process in family:
                 with contextlib.suppress(psutil.NoSuchProcess):

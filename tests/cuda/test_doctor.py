@@ -6,12 +6,14 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from keepstep.tools.doctor.gpu.gpu_runs import CHECKS
+from keepstep.system.gpu_sharing import LIMITS
+from keepstep.tools.doctor.gpu.gpu_plan import CHECKS, GpuTestPlan
 from tests.cuda import hardware
 from tests.cuda.lane import Lane
 from tests.cuda.stub import build, peer_faults
@@ -35,17 +37,21 @@ RELEASED_CHECKS = (
 )
 WITH_WORKLOAD = """
 from keepstep.cli.main import main
-from keepstep.tools.doctor.gpu import gpu_runs
+from keepstep.tools.doctor.gpu import gpu_runs, gpu_schedule
 gpu_runs.WORKLOAD = "tests.cuda.scripts.{name}_doctor_workload"
 {changes}
 main()
 """
 ONLY_FSDP = """
 gpu_runs.COLLECTIVES_S = 0.1
-gpu_runs.GpuTest._run_jobs = lambda test: test._plain_sharded() or test._fsdp()
+parts_of = gpu_schedule.parts_of
+gpu_schedule.parts_of = lambda plan: [
+    part for part in parts_of(plan) if part.job in ("unprotected", "unprotected-sharded", "fsdp")
+]
 """
 # These warn on a machine with few CPUs, or whose Xids cannot be read.
 NODE_CHECKS = ("allocation", "error sources", "gpu errors")
+TIMED_CHECKS = ("step overhead", "after recovery", "small collectives")
 
 pytestmark = pytest.mark.timeout(LIMIT_S + 120)
 
@@ -59,6 +65,9 @@ def doctor(
     **env: str,
 ) -> subprocess.CompletedProcess[str]:
     visible = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1,2,3").split(",")[:gpus]
+    present = int(os.environ.get("CUDA_STUB_DEVICES", "8")) if hardware.uses_stub() else hardware.gpu_count()
+    if present < gpus:
+        pytest.skip(f"needs {gpus} GPUs")
     return subprocess.run(
         [sys.executable, *program, *COMMAND, *options, f"--time-limit={limit_s}"],
         env=os.environ | env | {"CUDA_VISIBLE_DEVICES": ",".join(visible)},
@@ -83,12 +92,10 @@ def checks_of(done: subprocess.CompletedProcess[str]) -> dict[str, dict[str, str
     return {check["name"]: check for check in json.loads(done.stdout)["checks"]}
 
 
-def assert_passed(report: dict[str, Any], untested: tuple[str, ...]) -> None:
-    assert sorted(check["name"] for check in report["checks"]) == sorted(("gpus", *NODE_CHECKS, *CHECKS))
+def assert_passed(report: dict[str, Any], untested: tuple[str, ...], names: Sequence[str] = CHECKS) -> None:
+    assert sorted(check["name"] for check in report["checks"]) == sorted(("gpus", *NODE_CHECKS, *names))
     for check in report["checks"]:
-        if check["name"].endswith(
-            ("step overhead", "after recovery", "small collectives")
-        ):  # depend on speed
+        if check["name"].endswith(TIMED_CHECKS) and "step overhead" in names:
             assert check["outcome"] != "failed" and " ms" in check["found"], check
         elif check["name"] in NODE_CHECKS:
             assert check["outcome"] != "failed", check
@@ -96,7 +103,7 @@ def assert_passed(report: dict[str, Any], untested: tuple[str, ...]) -> None:
             assert check["outcome"] == ("warning" if check["name"] in untested else "ok"), check
 
 
-@pytest.mark.parametrize(("gpus", "untested"), [(4, ()), (2, ("migration", "summation order"))])
+@pytest.mark.parametrize(("gpus", "untested"), [(4, ()), (2, ("summation order",))])
 def test_all_checks(lane: Lane, tmp_path: Path, gpus: int, untested: tuple[str, ...]) -> None:
     # Either setting of the user's own job would break the test's jobs.
     (tmp_path / "keepstep.toml").write_text('[run]\nmode = "observe"\n')
@@ -105,7 +112,7 @@ def test_all_checks(lane: Lane, tmp_path: Path, gpus: int, untested: tuple[str, 
     assert done.returncode == 0, done.stdout + done.stderr
     assert not peer_faults.read_faults(tmp_path / "faults")
     report = json.loads(done.stdout)
-    assert_passed(report, untested)
+    assert_passed(report, untested, (*CHECKS, "shared gpu") if gpus == 2 else CHECKS)
     assert set(RELEASED_CHECKS) <= set(CHECKS)
     files = archived_files(Path(report["archive"]).parent)
     assert json.loads(files["hsdp.results/hsdp-after.1.json"])["shards"] == gpus // 2
@@ -117,7 +124,30 @@ def test_all_checks(lane: Lane, tmp_path: Path, gpus: int, untested: tuple[str, 
     )
     assert "hang: rank 0" in done.stderr
     assert_has_default_settings(files)
+    assert jobs_that_share(files) == ({"migration"} if gpus == 2 else set())
     assert 1 < report["figures"]["fsdp_mirrored_bytes"] / report["figures"]["fsdp_gradient_bytes"] < 4
+
+
+def jobs_that_share(files: dict[str, str]) -> set[str]:
+    return {
+        name.partition(".")[0]
+        for name, text in files.items()
+        if name.endswith(".console.txt") and LIMITS in text
+    }
+
+
+def test_one_gpu_runs_all_recoveries(lane: Lane, tmp_path: Path) -> None:
+    done = doctor(tmp_path, 1)
+    assert done.returncode == 0, done.stdout + done.stderr
+    report = json.loads(done.stdout)
+    names = GpuTestPlan(nodes=1, gpus_per_node=1).checks
+    assert {"transparent kill", "mirror", "hsdp kill", "hang", "migration", "bit-exact"} <= set(names)
+    assert_passed(report, ("shared gpu",), (*names, "shared gpu"))
+    assert not [name for name in report["figures"] if name.endswith(("step_s", "_per_s", "driver_bytes"))]
+    files = archived_files(Path(report["archive"]).parent)
+    assert LIMITS in checks_of(done)["shared gpu"]["found"] and LIMITS in files["results.json"]
+    assert json.loads(files["hsdp.results/hsdp-after.3.json"])["shards"] == 2
+    assert_has_default_settings(files)
 
 
 def assert_has_default_settings(files: dict[str, str]) -> None:
@@ -155,12 +185,11 @@ def test_failed_pin_fails_the_mirror_check(stub: Lane, tmp_path: Path) -> None:
     assert "cudaHostRegister returned error 2" in checks["mirror"]["found"]
 
 
-@pytest.mark.parametrize("gpus", [0, 1])
-def test_too_few_gpus(lane: Lane, tmp_path: Path, gpus: int) -> None:
-    done = doctor(tmp_path, gpus)
+def test_no_gpu_fails_with_an_archive(lane: Lane, tmp_path: Path) -> None:
+    done = doctor(tmp_path, 0)
     [check] = json.loads(done.stdout)["checks"]
     assert (done.returncode, done.stderr) == (1, "")
-    assert check["found"].startswith(f"found {gpus} visible NVIDIA GPU")
+    assert check["found"].startswith("found 0 visible NVIDIA GPU")
     assert check["found"] in archived_files(tmp_path / "keepstep-runs")["results.json"]
 
 

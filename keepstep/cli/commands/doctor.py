@@ -14,7 +14,6 @@ from keepstep.escaping import for_log
 if TYPE_CHECKING:
     from keepstep.tools.doctor.host import Check
 
-GPU_STATE_MB = 1000
 GPU_TIME_LIMIT = "20min"
 MIN_TIME_LIMIT_S = 60
 _STYLES = {"ok": "green", "warning": "yellow", "failed": "bold red"}
@@ -35,8 +34,8 @@ def doctor(
     port: Annotated[list[int] | None, Option("--port", min=1, max=65_535, metavar="PORT", help="Port that must be free. Can be repeated. [default: 29400, which only warns]")] = None,
     log_dir: Annotated[Path, Option("--log-dir", metavar="DIR", help="Directory that will hold the run directories.")] = Path("keepstep-runs"),
     as_json: Annotated[bool, Option("--json", help="Print JSON.")] = False,
-    gpu: Annotated[bool, Option("--gpu", help="Instead of the usual checks, test recoveries of DDP, FSDP2, HSDP and CUDA graphs on all visible GPUs, and write an archive for a report.")] = False,
-    state_mb: Annotated[int | None, Option("--state-mb", min=1, max=100_000, metavar="MB", help=f"Model and optimizer state before sharding, for --gpu. [default: {GPU_STATE_MB}]")] = None,
+    gpu: Annotated[bool, Option("--gpu", help="Instead of the usual checks, test recoveries of DDP, FSDP2, HSDP and CUDA graphs on all visible GPUs, and write an archive for a report. One GPU is enough.")] = False,
+    state_mb: Annotated[int | None, Option("--state-mb", min=1, max=100_000, metavar="MB", help="Model and optimizer state before sharding, for --gpu. [default: 1000, or 50 on one GPU]")] = None,
     time_limit: Annotated[_Text, Option("--time-limit", metavar="DURATION", help=f"Longest time that --gpu may take. [default: {GPU_TIME_LIMIT}]")] = None,
     kill: Annotated[_Text, Option("--kill", metavar="wait=no", help="With --gpu, kill ranks during NVLink transfers, which can fault all GPUs of the node. [default: wait=yes]")] = None,
 ) -> None:  # fmt: skip
@@ -60,7 +59,7 @@ def doctor(
         raise CommandExit(
             _test_gpus(
                 log_dir,
-                state_mb or GPU_STATE_MB,
+                state_mb,
                 time_limit or GPU_TIME_LIMIT,
                 "wait=yes" if kill is None else kill,
                 as_json,
@@ -81,7 +80,7 @@ def doctor(
         raise CommandExit(_report(checks, as_json))
 
 
-def _test_gpus(log_dir: Path, state_mb: int, time_limit: str, kill: str, as_json: bool) -> int:
+def _test_gpus(log_dir: Path, state_mb: int | None, time_limit: str, kill: str, as_json: bool) -> int:
     from keepstep.config.parsers import positive_duration
     from keepstep.errors import UsageError
     from keepstep.tools.doctor.checks import json_report

@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from keepstep.core.worker.standstill import QUIET_S
-from keepstep.tools.doctor.gpu import gpu_archive, gpu_runs, stuck_processes
+from keepstep.tools.doctor.gpu import gpu_archive, gpu_plan, stuck_processes
 from keepstep.tools.doctor.gpu.time_limit import CLEANUP_S, GpuTestLimit, GpuTestStopped
 from keepstep.wire.transport.auth import read_token
 from tests.support.doctor_archive import archived_files
@@ -137,7 +137,7 @@ def test_stuck_job_leaves_its_stacks(tmp_path: Path, stop: signal.Signals | None
     files = archived_files(tmp_path / "keepstep-runs")
     found = {check["name"]: check["found"] for check in json.loads(files["results.json"])["checks"]}
     assert (stop.name if stop else "time limit of 1200 s") in found["completion"]
-    assert all(found[name].startswith("not run") for name in gpu_runs.CHECKS)
+    assert all(found[name].startswith("not run") for name in gpu_plan.CHECKS)
     stacks = files["unprotected.node-0.stacks.txt"]
     assert "in stuck_with_the_gil" in stacks
     assert not any(psutil.pid_exists(int(pid)) for pid in re.findall(r"=== process (\d+)", stacks))

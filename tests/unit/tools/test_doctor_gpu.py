@@ -100,7 +100,7 @@ def test_tcp_fallback_and_high_overhead_warn() -> None:
 def test_overhead_is_measured_without_the_drills() -> None:
     def row(**counted: float) -> dict:
         counters = asdict(WorkerCounters(**counted))
-        memory = {"peak_bytes": 1, "driver_bytes": 1, "gradient_bytes": 10**8}
+        memory = {"peak_bytes": 1, "driver_bytes": 1, "free_bytes": 1, "gradient_bytes": 10**8}
         return {
             "steps": 40,
             "step_s": 1.5,
@@ -158,6 +158,21 @@ def test_sharded_checks_need_evidence(changes: dict[str, object], problems: dict
 def test_memory_outside_tensors_is_reported() -> None:
     _, memory = gpu_results.costs(replace(RESULT, driver_bytes=800), RESULT)
     assert memory.figures == {"extra_device_bytes": 0, "extra_driver_bytes": 300}
+
+
+def test_shared_gpu_gives_no_times_and_no_memory_of_the_driver() -> None:
+    before = replace(RESULT, is_timed=False)
+    crowded = replace(before, step_s=9.0, driver_bytes=1 << 40, peak_bytes=150)
+    row = {"count": 10, "total_s": 1.0, "wrong": 0}
+    checks = [
+        *gpu_results.costs(crowded, before),
+        *gpu_results.kill_checks(replace(FSDP, before=before, after=crowded)),
+        gpu_results.transfer_rate([KILL], reports(), is_timed=False),
+        gpu_results.small_collectives([row], (), []),
+    ]
+    assert [check.outcome for check in checks] == ["ok"] * 4
+    figures = {name: value for check in checks for name, value in check.figures.items()}
+    assert figures == {"extra_device_bytes": 50, "fsdp_one_queue_kill_s": 3.0}
 
 
 def test_crash_or_wrong_sum_fails_the_small_collectives() -> None:

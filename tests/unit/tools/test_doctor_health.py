@@ -17,7 +17,7 @@ import pytest
 
 from keepstep.core.events import OTHERS, SignalSeen
 from keepstep.ledger.rundir import new_token
-from keepstep.tools.doctor.gpu import gpu_runs, gpu_watch, machine, node_results
+from keepstep.tools.doctor.gpu import gpu_plan, gpu_runs, gpu_watch, machine, node_results
 from keepstep.tools.doctor.gpu.gpu_nodes import FabricError, GpuTestNodes
 from keepstep.tools.doctor.gpu.node_results import GpuEvent, NodeReport
 from keepstep.tools.doctor.gpu.time_limit import GpuTestLimit, poll
@@ -111,7 +111,7 @@ def test_fabric_error_ends_the_job_and_the_test(tmp_path, error):
     assert (doctor.process.returncode, check["outcome"]) == (1, "failed")
     assert check["found"].startswith(error) and "in the job unprotected" in check["found"]
     assert "administrator" in check["cure"] and doctor.checks["error sources"]["outcome"] == "ok"
-    assert all("because of the fabric error" in doctor.checks[name]["found"] for name in gpu_runs.CHECKS)
+    assert all("because of the fabric error" in doctor.checks[name]["found"] for name in gpu_plan.CHECKS)
     assert [name for name in doctor.files if name.endswith((".console.txt", ".stacks.txt"))] == [
         "unprotected.node-0.console.txt"
     ]
@@ -255,7 +255,8 @@ def test_error_of_another_node_prevents_the_next_job(tmp_path):
 
 def test_fabric_error_during_a_recovery_prevents_the_next_fault(tmp_path, monkeypatch):
     nodes = GpuTestNodes(tmp_path, limit := GpuTestLimit(900))
-    test = gpu_runs.GpuTest(nodes, limit, print, state_mb=1, kills_wait=True)
+    plan = gpu_plan.GpuTestPlan(nodes=1, gpus_per_node=2)
+    test = gpu_runs.GpuJobRunner(nodes, limit, plan, print, kills_wait=True)
     requests = nodes.folder / "faults.results"
     requests.mkdir()
     job = Mock(run_dir=nodes.folder / "faults", exit_code=None, incidents=list)
@@ -312,6 +313,20 @@ def test_flood_of_events_is_cut_but_hides_no_fabric_error(tmp_path, monkeypatch)
     report, errors = watched(tmp_path, monkeypatch, Flood)
     assert [error.name for error in errors] == ["Xid 145"]
     assert len(report.events) == len((tmp_path / "log").read_text().splitlines()) == 201
+
+
+def test_consoles_of_all_running_jobs_are_read(tmp_path, monkeypatch):
+    monkeypatch.setattr(gpu_watch, "NvmlSource", FakeNvml)
+    monkeypatch.setattr(gpu_watch, "KMSG", tmp_path / "missing")
+    with contextlib.closing(gpu_watch.GpuWatch(tmp_path / "log", Mock())) as watch:
+        for name in ("fsdp", "hsdp", "graph"):
+            (tmp_path / name).touch()
+            watch.begin_job(name, tmp_path / name)
+        watch.end_job("graph")
+        (tmp_path / "fsdp").write_text(PEER_ERROR + "\n")
+        watch.start()
+        [seen] = watch.report(poll).events
+    assert seen.stops_test and seen.job == "fsdp or hsdp"
 
 
 def test_driver_that_hangs_or_sends_no_events_is_a_gap(tmp_path, monkeypatch):

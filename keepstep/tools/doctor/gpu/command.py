@@ -14,7 +14,7 @@ from keepstep.errors import in_short
 from keepstep.tools.doctor.checks import json_report
 from keepstep.tools.doctor.gpu import gpu_archive
 from keepstep.tools.doctor.gpu.gpu_nodes import GpuTestNodes, drop_job_settings
-from keepstep.tools.doctor.gpu.gpu_runs import GpuTest
+from keepstep.tools.doctor.gpu.gpu_schedule import GpuTest
 from keepstep.tools.doctor.gpu.time_limit import GpuTestLimit, GpuTestStopped
 from keepstep.tools.doctor.host import Check
 
@@ -31,7 +31,7 @@ class GpuTestOutcome:
 def run_gpu_test(
     log_dir: Path,
     *,
-    state_mb: int,
+    state_mb: int | None,
     kills_wait: bool,
     limit_s: float,
     show: Callable[[Check], None],

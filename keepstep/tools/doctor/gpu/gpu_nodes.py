@@ -10,7 +10,9 @@ the others start the jobs that it announces. They exchange small files in the te
 | `error-NODE` | Each node | Its first `GpuEvent` that stops the test, as soon as it is seen |
 | `start-N` | Node 0 | Job N and its port, or null after the last job |
 | `end-N` | Node 0 | Whether job N is stuck |
-| `ended-N-NODE` | Each node | Its `NodeReport`, once its processes are gone and its stacks and state are written |
+| `ended-N-NODE` | Each node | Its `NodeReport`, once the processes of its Nth ended job are gone and their stacks and state are written |
+
+On a single node, several threads may each run a job.
 """
 
 from __future__ import annotations
@@ -81,7 +83,9 @@ class GpuTestNodes:
         self.index = int(environ["RANK"]) if is_submitted else 0
         self.token = environ["KEEPSTEP_TOKEN"] if is_submitted else new_token()
         self._limit = limit
+        self._lock = threading.Lock()  # guards the two counts, and the order of the reports
         self._job_number = 0
+        self._ended_jobs = 0
         self._environment = {**_JOB_ENVIRONMENT, TOKEN_VARIABLE: self.token}
         if is_submitted and (tls := TlsFiles.from_environment()):
             self._environment |= tls.environment()
@@ -136,7 +140,7 @@ class GpuTestNodes:
     def reports(self) -> list[NodeReport]:
         """Return the newest report of each node that has sent one."""
         sent = self._sent()
-        prefixes = [*(f"ended-{number}" for number in reversed(range(self._job_number))), "ready"]
+        prefixes = [*(f"ended-{number}" for number in reversed(range(self._ended_jobs))), "ready"]
         newest = (
             next((name for prefix in prefixes if (name := f"{prefix}-{node}") in sent), None)
             for node in range(self.count)
@@ -145,7 +149,7 @@ class GpuTestNodes:
 
     def silent_nodes(self) -> list[int]:
         """Return the nodes that have not reported after the last job."""
-        return self._nodes_without(f"ended-{self._job_number - 1}" if self._job_number else "ready")
+        return self._nodes_without(f"ended-{self._ended_jobs - 1}" if self._ended_jobs else "ready")
 
     def fabric_error(self) -> GpuEvent | None:
         """Return the first error that stops the test, on any node."""
@@ -162,8 +166,9 @@ class GpuTestNodes:
         """Run a job on all nodes, from node 0. The job counts as stuck if the block raises, except for FabricError."""
         self._limit.check()
         self.check_fabric()
-        number = self._job_number
-        self._job_number += 1
+        with self._lock:
+            number = self._job_number
+            self._job_number += 1
         with socket.socket() as probe:
             probe.bind(("", 0))
             port = probe.getsockname()[1]
@@ -180,7 +185,7 @@ class GpuTestNodes:
                 if status := job.status():
                     (self.folder / f"{plan.name}.status.json").write_text(json.dumps(status, indent=1))
                 self._send(f"end-{number}", is_stuck)
-                self._end(job, number, is_stuck=is_stuck)
+                self._end(job, is_stuck=is_stuck)
                 _export_ledger(job.run_dir)
                 self._limit.wait_in_cleanup(lambda: not self.silent_nodes(), OTHER_NODES_S)
 
@@ -198,7 +203,7 @@ class GpuTestNodes:
                 try:
                     is_stuck = self._receive(f"end-{self._job_number}")
                 finally:
-                    self._end(job, self._job_number, is_stuck=is_stuck)
+                    self._end(job, is_stuck=is_stuck)
             self._job_number += 1
 
     def _launch(self, plan: GpuJobPlan, port: int) -> LaunchedJob:
@@ -220,7 +225,7 @@ class GpuTestNodes:
         self._watch.begin_job(plan.name, job.console_path)
         return job
 
-    def _end(self, job: LaunchedJob, number: int, *, is_stuck: bool) -> None:
+    def _end(self, job: LaunchedJob, *, is_stuck: bool) -> None:
         if not is_stuck:
             job.terminate()
             self._limit.wait_in_cleanup(lambda: job.exit_code is not None, EXIT_S)
@@ -231,7 +236,11 @@ class GpuTestNodes:
             path = self.folder / f"{job.run_dir.name}.node-{self.index}.stacks.txt"
             path.write_text(stacks, errors="replace")
         describe_state(self._own_folder / f"after-{job.run_dir.name}", self._limit.wait_in_cleanup)
-        self._send(f"ended-{number}-{self.index}", asdict(self._watch.report(self._limit.wait_in_cleanup)))
+        with self._lock:
+            report = self._watch.report(self._limit.wait_in_cleanup)
+            self._send(f"ended-{self._ended_jobs}-{self.index}", asdict(report))
+            self._ended_jobs += 1
+        self._watch.end_job(job.run_dir.name)
 
     def _announce_error(self, event: GpuEvent) -> None:
         self._send(f"error-{self.index}", asdict(event))

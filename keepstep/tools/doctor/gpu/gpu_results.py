@@ -45,6 +45,8 @@ class RunResult:
         step_s: The mean step time of the slowest rank, without the pauses for drills.
         peak_bytes: PyTorch's peak allocation on the fullest GPU.
         driver_bytes: The used memory of the fullest GPU as the driver sees it, with NCCL's buffers and all contexts.
+        free_bytes: The free memory of that GPU.
+        is_timed: Whether the ranks had their own GPUs. Otherwise `step_s` and `driver_bytes` include other processes.
         weights: A checksum of each rank's weights after these steps.
         shards: The number of ranks over which the model is sharded.
         has_one_queue: Whether all ranks had CUDA_DEVICE_MAX_CONNECTIONS=1.
@@ -62,6 +64,8 @@ class RunResult:
     weights: Sequence[float]
     shards: int
     has_one_queue: bool
+    free_bytes: int = 0
+    is_timed: bool = True
     gradient_bytes: int = 0
     mirrored_bytes: float = 0.0
     network_bytes_per_s: float | None = None
@@ -70,7 +74,7 @@ class RunResult:
     mirror_tcp_reason: str = ""
 
     @classmethod
-    def of_ranks(cls, rows: Sequence[Mapping[str, Any]]) -> RunResult:
+    def of_ranks(cls, rows: Sequence[Mapping[str, Any]], *, is_timed: bool = True) -> RunResult:
         """Combine what the workload has written on each rank."""
         steps = rows[0]["steps"]
         counters = [row["counters"] for row in rows]
@@ -80,6 +84,8 @@ class RunResult:
             step_s=max(row["step_s"] for row in rows) - sum(rank["drill_s"] for rank in counters) / steps,
             peak_bytes=max(row["peak_bytes"] for row in rows),
             driver_bytes=max(row["driver_bytes"] for row in rows),
+            free_bytes=min(row["free_bytes"] for row in rows),
+            is_timed=is_timed,
             weights=[row["weights"] for row in rows],
             shards=rows[0]["shards"],
             has_one_queue=all(row["variables"].get("CUDA_DEVICE_MAX_CONNECTIONS") == "1" for row in rows),
@@ -126,7 +132,7 @@ def recovery(trial: RecoveryTrial) -> Check:
     if lost or trial.replaced != {trial.rank} or expected not in resolutions:
         reasons = "; ".join(incident["reason"] for incident in trial.incidents)
         found = f"ranks {sorted(trial.replaced)} were replaced and {lost} committed steps lost: {reasons}"
-        return Check(trial.name, "failed", found, "run `keepstep incidents` on the `faults` run directory")
+        return Check(trial.name, "failed", found, "run `keepstep incidents` on the job's run directory")
     seconds = sum(incident["total_s"] for incident in trial.incidents)
     found = f"rank {trial.rank} was replaced in {seconds:.1f} s; no committed step was lost"
     return Check(trial.name, "ok", found, figures={f"{trial.name}_s": seconds})
@@ -177,7 +183,7 @@ def exactness(baseline: RunReports, reports: RunReports, steps: int) -> Check:
     return Check("bit-exact", "ok", f"losses and weights equal the baseline in all {steps} steps")
 
 
-def transfer_rate(trials: Sequence[RecoveryTrial], reports: RunReports) -> Check:
+def transfer_rate(trials: Sequence[RecoveryTrial], reports: RunReports, *, is_timed: bool = True) -> Check:
     """Report the rate of full state transfers. Migrations pre-copy most state and are left out."""
     incidents = [incident for one in trials if one.name != "migration" for incident in one.incidents]
     total = sum(incident["transfer_bytes"] for incident in incidents)
@@ -186,12 +192,16 @@ def transfer_rate(trials: Sequence[RecoveryTrial], reports: RunReports) -> Check
         return Check("state transfer", "failed", "no state was transferred")
     fell_back = any(line.values["fell_back"] for lines in reports.lines.values() for line in lines)
     found = f"{size(total / seconds)}/s ({size(total)} in {seconds:.2f} s, including connection setup)"
+    figures = {"transfer_bytes_per_s": total / seconds}
+    if not is_timed:
+        found = f"{size(total)} reached the replacements"
+        figures = {}
     return Check(
         "state transfer",
         "warning" if fell_back else "ok",
         found + ("; NCCL failed, so TCP was used" if fell_back else ""),
         "the replacement's log names the NCCL error",
-        figures={"transfer_bytes_per_s": total / seconds},
+        figures=figures,
     )
 
 
@@ -227,13 +237,14 @@ def overhead(protected: RunResult, plain: RunResult, prefix: str = "") -> Check:
 
 def costs(protected: RunResult, plain: RunResult, prefix: str = "") -> Iterator[Check]:
     """Report a job's step time and memory against torchrun's. The job without a `prefix` is the model-aware one."""
-    yield overhead(protected, plain, prefix)
     tensor_bytes = max(0, protected.peak_bytes - plain.peak_bytes)
-    driver_bytes = max(0, protected.driver_bytes - plain.driver_bytes)
-    found = (
-        f"{size(driver_bytes)} per GPU as the driver sees it, on top of {size(plain.driver_bytes)}; "
-        f"{size(tensor_bytes)} in tensors at the peak"
-    )
+    found = f"{size(tensor_bytes)} in tensors at the peak"
+    figures = {f"{prefix}extra_device_bytes": tensor_bytes}
+    if protected.is_timed:
+        yield overhead(protected, plain, prefix)
+        driver_bytes = max(0, protected.driver_bytes - plain.driver_bytes)
+        found = f"{size(driver_bytes)} per GPU as the driver sees it, on top of {size(plain.driver_bytes)}; {found}"
+        figures[f"{prefix}extra_driver_bytes"] = driver_bytes
     if protected.pin_error:
         found += f"; {_NOT_PINNED}: {protected.pin_error}"
     elif protected.mirrored_bytes:
@@ -243,14 +254,14 @@ def costs(protected: RunResult, plain: RunResult, prefix: str = "") -> Iterator[
         "failed" if protected.pin_error else "ok",
         found,
         REPORT,
-        figures={f"{prefix}extra_device_bytes": tensor_bytes, f"{prefix}extra_driver_bytes": driver_bytes},
+        figures=figures,
     )
 
 
 def kill_checks(trial: KillTrial) -> Iterator[Check]:
     """Check the recovery, and if there was one, what a step costs after it."""
     yield _transparent_recovery(trial)
-    if trial.is_recovered:
+    if trial.is_recovered and trial.after.is_timed:
         yield _after_recovery(trial)
 
 
@@ -320,7 +331,7 @@ def restart_in_place(trials: Sequence[KillTrial]) -> Check:
         if others := sorted(survivors - restarted):
             return Check(name, "failed", f"not confirmed for ranks {others} in {trial.name}", REPORT)
     jobs = ", ".join(trial.name for trial in trials)
-    return Check(name, "ok", f"all survivors restarted on their own GPUs in {jobs}")
+    return Check(name, "ok", f"all survivors restarted on their GPUs in {jobs}")
 
 
 def one_queue(trials: Sequence[KillTrial]) -> Check:
@@ -341,7 +352,10 @@ def small_collectives(
     plain_rows: Sequence[Mapping[str, Any]],
     incidents: Sequence[Mapping[str, Any]],
 ) -> Check:
-    """Check each rank's sums, and that no rank failed meanwhile. A recovery would hide such a crash."""
+    """Check each rank's sums, and that no rank failed meanwhile. A recovery would hide such a crash.
+
+    Without `plain_rows`, the times are not compared.
+    """
     name = "small collectives"
     if incidents:
         return Check(
@@ -349,12 +363,15 @@ def small_collectives(
         )
     if wrong := [rank for rank, row in enumerate(rows) if row["wrong"]]:
         return Check(name, "failed", f"ranks {wrong} got wrong sums", REPORT)
+    found = f"{rows[0]['count']:,} correct all-reduces"
+    if not plain_rows:
+        return Check(name, "ok", found)
     each_s = rows[0]["total_s"] / rows[0]["count"]
     plain_s = plain_rows[0]["total_s"] / plain_rows[0]["count"]
     return Check(
         name,
         "warning" if each_s > HIGH_COLLECTIVE_RATIO * plain_s else "ok",
-        f"{rows[0]['count']:,} correct all-reduces of {1000 * each_s:.3f} ms ({1000 * plain_s:.3f} ms unprotected)",
+        f"{found} of {1000 * each_s:.3f} ms ({1000 * plain_s:.3f} ms unprotected)",
         "tensor parallelism and ZeRO-3 may be slower: compare your job with KEEPSTEP_DISABLE=1",
         figures={"collective_s": each_s, "unprotected_collective_s": plain_s},
     )

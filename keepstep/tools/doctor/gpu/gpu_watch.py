@@ -50,7 +50,7 @@ class GpuWatch:
         self._closed = threading.Event()
         self._lock = threading.Lock()  # guards all that follows
         self._job = ""
-        self._console: FileLines | None = None
+        self._consoles: dict[str, FileLines] = {}  # of the running jobs
         self._seen_in_job: set[tuple[object, ...]] = set()
         self._events: list[GpuEvent] = []
         self._gaps: dict[str, str] = {}
@@ -74,11 +74,15 @@ class GpuWatch:
     def begin_job(self, name: str, console: Path) -> None:
         """Attribute later events to this job, and follow its console. Without Xids, only its errors show a fault."""
         with self._lock:
-            self._job = name
+            self._consoles[name] = FileLines(console)  # without `open`, it starts at the file's beginning
+            self._job = " or ".join(self._consoles)
             self._seen_in_job.clear()
-            if self._console is not None:
-                self._console.close()
-            self._console = FileLines(console)  # without `open`, it starts at the file's beginning
+
+    def end_job(self, name: str) -> None:
+        """Stop following a job's console. Call `report` first, which reads it to its end."""
+        with self._lock:
+            self._consoles.pop(name).close()
+            self._job = " or ".join(self._consoles) or name
 
     def report(self, wait: Wait) -> NodeReport:
         """Wait until the sources have been read once more, and return all that is known."""
@@ -123,7 +127,7 @@ class GpuWatch:
 
     def _read_console(self, now_s: float) -> Iterator[SignalSeen]:
         with self._lock:
-            lines = list(self._console.new()) if self._console else []
+            lines = [line for console in self._consoles.values() for line in console.new()]
         for line in lines:
             if is_contained_error(line) or _LINK_ERROR in line:
                 detail = one_line(line)
