@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import math
+import os
 import sysconfig
 from collections.abc import Callable
 from pathlib import Path
@@ -132,11 +133,15 @@ def arguments() -> argparse.Namespace:
     parser.add_argument(
         "--symmetric", action="store_true", help="use hot spares, which build the model in advance"
     )
+    parser.add_argument("--deterministic", action="store_true", help="use only deterministic GPU kernels")
     return parser.parse_args()
 
 
 def main() -> None:
     args = arguments()
+    if args.deterministic:
+        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+        torch.use_deterministic_algorithms(True)
     run = keepstep.init(backend="auto", symmetric=args.symmetric)
 
     torch.manual_seed(args.seed)  # the same weights on every rank ...

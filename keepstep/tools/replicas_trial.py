@@ -14,9 +14,8 @@ from keepstep.core.job.protection.replica_rules import ABOUT, table_with_summary
 from keepstep.core.replicas.table import Holder, ReplicaTable
 from keepstep.core.state.protection.mirrors import MirrorState
 from keepstep.errors import KeepstepError, UsageError
-from keepstep.ledger.store import LedgerReader
-from keepstep.system.paths import is_file
-from keepstep.tools.local_job import JobFailed, LaunchedJob
+from keepstep.inputs.messages import warn
+from keepstep.tools.local_job import JobFailed, LaunchedJob, find_sharing, read_notes
 
 POLL_S = 0.1
 ENVIRONMENT = {
@@ -57,13 +56,17 @@ def _described(
     script: Path, arguments: Sequence[str], ranks: int, folder: Path, limit_s: float
 ) -> dict[str, Any]:
     run_dir = folder / "run"
+    environment = dict(ENVIRONMENT)
+    if sharing := find_sharing(ranks=ranks, spares=0):
+        warn(sharing.summary)
+        environment |= sharing.variables
     with LaunchedJob(
-        script, arguments, ranks=ranks, spares=0, run_dir=run_dir, environment=ENVIRONMENT
+        script, arguments, ranks=ranks, spares=0, run_dir=run_dir, environment=environment
     ) as job:
         found: list[dict[str, Any]] = []
 
         def described() -> bool:
-            found.extend(_notes(run_dir / "ledger.sqlite"))
+            found.extend(read_notes(run_dir, ABOUT))
             return bool(found)
 
         try:
@@ -77,14 +80,3 @@ def _described(
                 ) from None
             raise KeepstepError(str(error)) from None
         return found[-1]
-
-
-def _notes(ledger: Path) -> list[dict[str, Any]]:
-    if not is_file(ledger):
-        return []
-    try:
-        with LedgerReader(ledger) as reader:
-            bodies = [entry.value() for entry in reader.entries() if entry.kind == "note"]
-    except UsageError:
-        return []  # still being created
-    return [body for body in bodies if body.get("about") == ABOUT]

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import json
 import random
-from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 from keepstep.cli.declaration import CommandExit, Option, command
 from keepstep.errors import UsageError
@@ -15,6 +14,8 @@ from keepstep.exit_codes import EXIT_FAILED
 if TYPE_CHECKING:
     from keepstep.client.views.console import Console
     from keepstep.tools.demo.runs import DemoOutcome
+
+OVERHEAD_NOTE = "These tiny steps say little about a real job's overhead: see `keepstep cost`."
 
 
 @command()
@@ -27,11 +28,12 @@ def demo(
 ) -> None:  # fmt: skip
     """Kill a rank of a small GPT job and watch it recover.
 
-    Trains on the CPU with 4 ranks and a spare, kills one rank in the middle of a step, and then compares
-    every loss and the final state, bit for bit, with a run without failures.
+    Trains with 4 ranks and a spare, kills one rank in the middle of a step, and then compares every loss
+    and the final state, bit for bit, with a run without failures. Uses the visible GPUs, which the ranks
+    share if there are too few, or else the CPU.
     """
     from keepstep.client.views.console import Console
-    from keepstep.tools.demo.runs import MIN_STEPS, DemoFault, choose_script, run_demo
+    from keepstep.tools.demo.runs import MIN_STEPS, DemoFault, choose_devices, choose_script, run_demo
 
     if steps < MIN_STEPS:
         raise UsageError(f"--steps must be at least {MIN_STEPS}, not {steps}")
@@ -39,6 +41,8 @@ def demo(
     script, explanation = choose_script(mode)
     console = Console()
     console.print(explanation, soft_wrap=True)
+    script, devices = choose_devices(script)
+    console.print(devices, soft_wrap=True)
     outcome, chart = run_demo(console, script, plan, out)
     show_outcome(console, outcome, chart)
     again = f"keepstep demo --seed {plan.seed} --steps {steps} --mode {script.mode}"
@@ -52,6 +56,8 @@ def demo(
 
 def show_outcome(console: Console, outcome: DemoOutcome, chart: Path | None) -> None:
     from keepstep.client.views.console import Table, Text
+    from keepstep.client.views.status import overhead_line
+    from keepstep.system.gpu_sharing import LIMITS
 
     table = Table(
         title="recovery phases", title_justify="left", box=None, padding=(0, 2, 0, 0), show_header=False
@@ -74,8 +80,8 @@ def show_outcome(console: Console, outcome: DemoOutcome, chart: Path | None) -> 
         console.print(f"recovery                    {outcome.exactness}")
     if outcome.overhead is not None:
         console.print()
-        for line in explain_overhead(outcome.overhead):
-            console.print(line, soft_wrap=True)
+        console.print(overhead_line(outcome.overhead), soft_wrap=True)
+        console.print(OVERHEAD_NOTE, soft_wrap=True)
     compared = outcome.comparison
     if outcome.identical:
         verdict = Text.assemble(
@@ -87,20 +93,6 @@ def show_outcome(console: Console, outcome: DemoOutcome, chart: Path | None) -> 
         verdict = Text.assemble(("Not identical", "bold red"), f": {compared.difference}")
     console.print()
     console.print(verdict, soft_wrap=True)
+    if outcome.has_shared_gpus:
+        console.print(LIMITS, soft_wrap=True)
     console.print(f"chart: {chart}" if chart else "no chart: install matplotlib (the `demo` extra)")
-
-
-def explain_overhead(overhead: Mapping[str, Any]) -> list[str]:
-    """Give the demo's overhead, and the one that Keepstep's benchmarks predict for a real job."""
-    from keepstep.client.views.status import overhead_line
-    from keepstep.core.overhead import format_overhead
-    from keepstep.tools.cost.defaults import MIRRORED_ADDED_S, REPLICATED_ADDED_S
-
-    step_s = 1.0
-    return [
-        overhead_line(overhead),
-        f"Here the steps are short, and the ranks share the CPUs with Keepstep. On GPUs with steps of {step_s:g} s, "
-        f"expect about {format_overhead(REPLICATED_ADDED_S / step_s)} with DDP and "
-        f"{format_overhead(MIRRORED_ADDED_S / step_s)} with FSDP2 in transparent mode. Those figures are "
-        "modelled, not measured: see `keepstep cost`.",
-    ]

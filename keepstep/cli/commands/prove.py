@@ -76,11 +76,11 @@ def prove(
     Runs the script twice without faults to check that it is deterministic, and then once with faults. Every
     reported value and every tensor is compared. An unmodified script also runs under torchrun. Each run is
     stopped 10 steps after the last fault. If an unmodified script is not deterministic, each step that a recovery
-    repeats is compared with its first attempt instead.
+    repeats is compared with its first attempt instead. With too few GPUs, the ranks and spares share them.
     """
     from keepstep.client.views.console import Console
     from keepstep.config.script_check import check_script
-    from keepstep.tools.local_job import stoppable
+    from keepstep.tools.local_job import find_sharing, stoppable
     from keepstep.tools.prove.faults import read_faults
     from keepstep.tools.prove.folder import open_folder
     from keepstep.tools.prove.runs import Inconclusive, ProofRequest, describe_result, run_proof
@@ -114,7 +114,10 @@ def prove(
         max_steps=compare_steps or math.inf,
         ignored=frozenset(ignore or ()),
         limit_s=limit,
+        sharing=find_sharing(ranks=ranks, spares=spares),
     )
+    if request.sharing:
+        echo(request.sharing.summary, err=True)
     console = Console(stderr=True)
     with stoppable(), open_folder(keep) as folder:
         try:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import importlib.metadata
 import importlib.util
+import math
 import random
 import re
 import subprocess
@@ -30,14 +31,16 @@ from keepstep.client.step_reports import (
     recomputation,
 )
 from keepstep.client.views.console import Console
+from keepstep.config.gpu_count import visible_gpus
 from keepstep.core.state.incident_text import exactness
 from keepstep.errors import UsageError
 from keepstep.ledger.incidents import PHASES
 from keepstep.ledger.rundir import RunDirectory
+from keepstep.system.gpu_sharing import LIMITS
 from keepstep.system.paths import is_file
 from keepstep.tools.demo.charts import IncidentMark, draw_comparison
 from keepstep.tools.demo.view import DemoView
-from keepstep.tools.local_job import JobFailed, LaunchedJob, SentSignal, stoppable
+from keepstep.tools.local_job import GpuSharing, JobFailed, LaunchedJob, SentSignal, find_sharing, stoppable
 
 RANKS = 4
 SPARES = 1
@@ -45,8 +48,10 @@ LIMIT_S = 1800.0
 STALL_TIMEOUT_S = 150.0  # allows for slow machines; a job without output for this long is stuck
 MIN_STEPS = 20
 LAUNCHER_PREFIX = "keepstep: "  # prefix of the launcher's own lines
-# The demo shows the progress (see status.progress_line) and explains the overhead itself.
-SKIPPED = re.compile(r"keepstep: (\w+: (step \d|waiting for)|overhead: |warning: Keepstep adds )")
+# The demo shows the progress (see status.progress_line), and explains the overhead and the sharing itself.
+SKIPPED = re.compile(
+    r"keepstep: (\w+: (step \d|waiting for)|overhead: |warning: Keepstep adds |\d+ workers share )"
+)
 # It is that of the job's ledger, so it differs between runs whose training is identical.
 HISTORY_CHECKSUM = re.compile(r"; history checksum .*")
 PRINTED_LOSS = re.compile(rb"rank (\d+) step (\d+) loss (\S+)\n")  # see examples/transparent/gpt.py
@@ -55,11 +60,22 @@ STATUS_INTERVAL_S = 0.5
 PAUSE_S = 0.2
 # Runs in its own process, because it reads the interpreter's memory.
 SELF_TEST = "import sys; from keepstep.transparent.process import cpython; sys.exit(cpython.why_frames_cannot_be_copied())"
+GPU_BYTES_PER_WORKER = 1 << 30  # mostly its context and NCCL's buffers
+# Exits with the reason why the demo cannot use the GPUs. The arguments are their number, and the bytes that each needs.
+GPU_TEST = """
+import sys, torch
+if not (torch.cuda.is_available() and torch.distributed.is_nccl_available()):
+    sys.exit(f"PyTorch {torch.__version__} cannot use this machine's GPUs")
+for gpu in range(min(torch.cuda.device_count(), int(sys.argv[1]))):
+    torch.ones(1, device=gpu).item()
+    if torch.cuda.mem_get_info(gpu)[0] < int(sys.argv[2]):
+        sys.exit(f"GPU {gpu} has less than {int(sys.argv[2]) >> 30} GiB of free memory")
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DemoScript:
-    """The example that the demo runs in one mode."""
+    """The example that the demo runs in one mode, and its devices."""
 
     mode: str
     example: str
@@ -68,6 +84,9 @@ class DemoScript:
     preload: str  # otherwise each worker imports these modules
     ready_spare: str  # the state of a spare that has finished starting
     has_drills: bool
+    gpu_arguments: tuple[str, ...]  # with them it trains on GPUs, with deterministic kernels
+    uses_gpus: bool = False
+    sharing: GpuSharing | None = None
 
 
 TRANSPARENT = DemoScript(
@@ -78,6 +97,7 @@ TRANSPARENT = DemoScript(
     preload="torch,torch._dynamo",
     ready_spare="warm",
     has_drills=True,
+    gpu_arguments=("--gpu",),
 )
 MODEL_AWARE = DemoScript(
     mode="model-aware",
@@ -87,6 +107,7 @@ MODEL_AWARE = DemoScript(
     preload="torch,torch.distributed.fsdp",
     ready_spare="hot",
     has_drills=False,
+    gpu_arguments=("--deterministic",),
 )
 
 
@@ -110,16 +131,41 @@ def choose_script(mode: str) -> tuple[DemoScript, str]:
 
 def transparent_unsupported_reason() -> str | None:
     """Return why this interpreter cannot run transparent mode, or None if it can."""
+    return _why_test_fails("transparent mode's self-test", SELF_TEST)
+
+
+def choose_devices(script: DemoScript) -> tuple[DemoScript, str]:
+    """Return the script on GPUs if it can use any, and a sentence that names its devices."""
+    try:
+        gpus = min(visible_gpus(), RANKS + SPARES)
+    except UsageError as error:
+        return script, f"The ranks train on the CPU, because {error}."
+    if not gpus:
+        return script, "The ranks train on the CPU."
+    needed_bytes = math.ceil((RANKS + SPARES) / gpus) * GPU_BYTES_PER_WORKER
+    if reason := _why_test_fails("a test of the GPUs", GPU_TEST, str(gpus), str(needed_bytes)):
+        return script, f"The ranks train on the CPU, because {reason}."
+    sharing = find_sharing(ranks=RANKS, spares=SPARES)
+    arguments = (*script.arguments, *script.gpu_arguments)
+    devices = sharing.summary if sharing else "Each rank and the spare has its own GPU."
+    return (
+        replace(script, arguments=arguments, uses_gpus=True, sharing=sharing),
+        f"{devices} For the CPU, set CUDA_VISIBLE_DEVICES to an empty value.",
+    )
+
+
+def _why_test_fails(name: str, code: str, *arguments: str) -> str | None:
+    """Run `code` in a new interpreter, and return its last line if it fails."""
     try:
         done = subprocess.run(
-            [sys.executable, "-c", SELF_TEST], capture_output=True, text=True, timeout=STALL_TIMEOUT_S
+            [sys.executable, "-c", code, *arguments], capture_output=True, text=True, timeout=STALL_TIMEOUT_S
         )
     except subprocess.TimeoutExpired:
-        return f"transparent mode's self-test did not end within {STALL_TIMEOUT_S:.0f} s"
+        return f"{name} did not end within {STALL_TIMEOUT_S:.0f} s"
     if done.returncode == 0:
         return None
     last_line = done.stderr.strip().rpartition("\n")[2]
-    return last_line or f"transparent mode's self-test exited with code {done.returncode}"
+    return last_line or f"{name} exited with code {done.returncode}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -156,6 +202,7 @@ class DemoOutcome:
     phases_s: dict[str, float]
     exactness: str | None = None  # as the job itself has labelled the recovery
     overhead: Mapping[str, Any] | None = None  # as in the status of the job that lost a rank
+    has_shared_gpus: bool = False
 
     @property
     def identical(self) -> bool:
@@ -169,6 +216,7 @@ class DemoOutcome:
             "recomputed_steps": self.recomputed_steps,
             "kill_to_next_new_step_s": self.kill_to_next_new_step_s,
             "phases_s": self.phases_s,
+            "shared_gpu": LIMITS if self.has_shared_gpus else None,
         }
 
 
@@ -185,6 +233,7 @@ def run_demo(
         evaluate(baseline, faulted, sent, incident),
         exactness=exactness(incident),
         overhead=status_of(RunDirectory(folder / "struck")).get("overhead"),
+        has_shared_gpus=script.sharing is not None,
     )
     if not importlib.util.find_spec("matplotlib"):
         return outcome, None
@@ -237,18 +286,18 @@ def new_folder(out: Path) -> Path:
 
 
 def launch(script: DemoScript, plan: DemoFault, run_dir: Path, *, spares: int) -> LaunchedJob:
+    environment = {"KEEPSTEP_FINGERPRINT": "1", "KEEPSTEP_PRELOAD": script.preload}
+    if not script.uses_gpus:
+        environment["CUDA_VISIBLE_DEVICES"] = ""
+    if script.sharing:
+        environment |= script.sharing.variables
     return LaunchedJob(
         find_example(script.example),
         [*script.arguments, "--steps", str(plan.steps)],
         ranks=RANKS,
         spares=spares,
         run_dir=run_dir,
-        # On the CPU, so that the demo works with any number of GPUs.
-        environment={
-            "KEEPSTEP_FINGERPRINT": "1",
-            "KEEPSTEP_PRELOAD": script.preload,
-            "CUDA_VISIBLE_DEVICES": "",
-        },
+        environment=environment,
     )
 
 
@@ -257,6 +306,8 @@ def run_with_fault(
 ) -> tuple[RunReports, SentSignal, dict[str, Any]]:
     """Run the job that loses a rank. Return its reports, the injected signal and the incident."""
     flags = f"--nproc-per-node {RANKS} --spares {SPARES} --preload {script.preload}"
+    if script.sharing:
+        flags += " --share-gpus"
     if script.has_drills:
         script = replace(script, arguments=(*script.arguments, "--pause", str(PAUSE_S)))
     title = " ".join(["keepstep run", flags, f"examples/{script.example}", *script.arguments])
@@ -273,7 +324,8 @@ def run_with_fault(
         )
         moment_s = time.monotonic() + plan.fraction * job.reader.reports.step_time_s(plan.rank)
         job.wait_until(lambda: time.monotonic() >= moment_s, timeout_s=10, what="the moment of the kill")
-        sent = job.send_signal(plan.rank)
+        # Ranks that share GPUs use no NVLink, which a kill during a transfer could fault.
+        sent = job.send_signal(plan.rank, waits_for_gpus=script.uses_gpus and not script.sharing)
         view.signal_sent(sent)
 
         def resumed() -> bool:

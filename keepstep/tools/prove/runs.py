@@ -22,8 +22,9 @@ from keepstep.errors import KeepstepError
 from keepstep.escaping import for_log
 from keepstep.exit_codes import EXIT_DIFFERENT, EXIT_FAULT_NOT_INJECTED, EXIT_IDENTICAL, EXIT_NONDETERMINISTIC
 from keepstep.launcher.tracebacks import REPEATED
+from keepstep.system.gpu_sharing import LIMITS
 from keepstep.system.paths import exists
-from keepstep.tools.local_job import JobFailed, LaunchedJob
+from keepstep.tools.local_job import GpuSharing, JobFailed, LaunchedJob, read_notes
 from keepstep.tools.prove.compare import (
     Death,
     RunDifference,
@@ -77,6 +78,7 @@ class ProofRequest:
     ignored: frozenset[str]
     limit_s: float | None
     max_steps: float = math.inf
+    sharing: GpuSharing | None = None
 
 
 @dataclass(slots=True, kw_only=True)
@@ -90,6 +92,7 @@ class Proof:
     steps: int
     stopped_early: bool = False
     is_transparent: bool = False
+    has_shared_gpus: bool = False
     deterministic: bool = True
     comparison: RecoveryComparison | None = None
     equals_torchrun: bool | None = None
@@ -136,6 +139,7 @@ class Proof:
             "committed_steps_lost": self.committed_steps_lost,
             "lost_progress": self.lost_progress,
             "suspects": self.suspects,
+            "shared_gpu": LIMITS if self.has_shared_gpus else None,
         }
 
 
@@ -148,6 +152,7 @@ class FinishedRun:
     seconds: float
     incidents: list[dict[str, Any]]
     last_output: str
+    uses_gpus: bool = False
 
 
 def run_proof(request: ProofRequest, folder: Path, view: ProveView) -> Proof:
@@ -158,6 +163,7 @@ def run_proof(request: ProofRequest, folder: Path, view: ProveView) -> Proof:
     first, second = (run.record for run in baselines)
     proof = Proof(steps=first.steps, injections=[Injection(fault=fault) for fault in request.faults])
     proof.stopped_early = bool(first.past_limit)
+    proof.has_shared_gpus = request.sharing is not None and baselines[0].uses_gpus
     difference = _compare(first, second)
     if difference is not None:
         proof.deterministic = False
@@ -232,7 +238,12 @@ def _compare_with_torchrun(
     command = [*(["-m"] if request.module else []), request.script, *request.args]
     try:
         record = record_under_torchrun(
-            command, folder / TORCHRUN_RUN, ranks=request.ranks, limit_s=limit_s, is_enough=is_enough
+            command,
+            folder / TORCHRUN_RUN,
+            ranks=request.ranks,
+            limit_s=limit_s,
+            is_enough=is_enough,
+            shared_gpus=request.sharing.gpus if request.sharing else 0,
         )
     except JobFailed as error:  # a script may need the variables that Keepstep sets
         proof.torchrun_error = str(error)
@@ -279,6 +290,7 @@ def _run(
         spares=request.spares if faults else 0,
         run_dir=run_dir,
         environment={
+            **(request.sharing.variables if request.sharing else {}),
             "KEEPSTEP_FINGERPRINT": "steps",
             "KEEPSTEP_FINGERPRINT_CALLS": str(request.max_steps) if run_dir.name == BASELINE_RUNS[0] else "",
             "KEEPSTEP_FAULTS": json.dumps([str(fault) for fault in faults]),
@@ -321,6 +333,7 @@ def _run(
             seconds=time.monotonic() - started_s,
             incidents=job.incidents() if exists(ledger) else [],
             last_output=ending or job.last_output(),
+            uses_gpus=bool(read_notes(run_dir, "uses_gpus")),
         )
 
 
@@ -333,6 +346,10 @@ def _sum(incidents: Sequence[dict[str, Any]], name: str) -> int:
 
 def describe_result(request: ProofRequest, proof: Proof) -> list[str]:
     """Describe the result for the user. The first line is the conclusion."""
+    return [*_describe_comparison(request, proof), *([LIMITS] if proof.has_shared_gpus else [])]
+
+
+def _describe_comparison(request: ProofRequest, proof: Proof) -> list[str]:
     difference = proof.first_difference
     if not proof.deterministic:
         return _describe_nondeterministic(proof)

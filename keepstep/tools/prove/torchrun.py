@@ -14,6 +14,7 @@ from pathlib import Path
 import psutil
 
 from keepstep.core.worker.standstill import LONG_QUIET_S
+from keepstep.system.gpu_sharing import torchrun_arguments
 from keepstep.tools.local_job import END_GRACE_S, POLL_S, JobFailed, starting
 from keepstep.tools.prove.record import RunRecord
 
@@ -30,22 +31,27 @@ def record_under_torchrun(
     ranks: int,
     limit_s: float,
     is_enough: Callable[[RunRecord], bool],
+    shared_gpus: int = 0,
 ) -> RunRecord:
     """Return the digests of each call of `optimizer.step()`.
 
     Args:
         command: The words after `python`.
         is_enough: Is polled with the digests so far. The job is killed once it returns True.
+        shared_gpus: The number of GPUs that the ranks share, or 0 if they do not.
 
     Raises:
         JobFailed: The script has failed, or has not ended within `limit_s`.
     """
     record = RunRecord(folder)
     console_path = folder.with_name(f"{folder.name}.console.txt")
+    worker = ["-m", "keepstep.transparent.startup.baseline_main", str(folder), json.dumps(command)]
+    if shared_gpus:
+        worker = torchrun_arguments(shared_gpus, [sys.executable, "-u", *worker])
     torchrun = [
         *(sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}"),
         *("--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"),
-        *("--module", "keepstep.transparent.startup.baseline_main", str(folder), json.dumps(command)),
+        *worker,
     ]
     with console_path.open("wb") as console, starting() as unfinished:
         process = subprocess.Popen(

@@ -30,7 +30,7 @@ def test_demo_kills_a_rank_and_loses_no_steps(tmp_path: Path) -> None:
     demo = [sys.executable, "-m", "keepstep", "demo", "--steps", FEW_STEPS, "--mode", "model-aware"]
     done = subprocess.run(
         [*demo, "--json", str(result), "--out", str(tmp_path / "demos")],
-        env={**os.environ, "KEEPSTEP_VERBOSE": "0"},
+        env={**os.environ, "KEEPSTEP_VERBOSE": "0", "CUDA_VISIBLE_DEVICES": ""},
         capture_output=True,
         text=True,
         timeout=LIMIT_S,
@@ -40,8 +40,9 @@ def test_demo_kills_a_rank_and_loses_no_steps(tmp_path: Path) -> None:
     found = json.loads(result.read_text())
     assert list(found) == [
         *("identical", "steps", "committed_steps_lost", "recomputed_steps"),
-        *("kill_to_next_new_step_s", "phases_s"),
+        *("kill_to_next_new_step_s", "phases_s", "shared_gpu"),
     ]
+    assert found["shared_gpu"] is None and "The ranks train on the CPU." in done.stdout
     assert found["identical"] is True and found["steps"] == int(FEW_STEPS)
     assert found["committed_steps_lost"] == 0 and found["recomputed_steps"] <= 1
     assert 0 < found["kill_to_next_new_step_s"] < 60
@@ -51,7 +52,7 @@ def test_demo_kills_a_rank_and_loses_no_steps(tmp_path: Path) -> None:
     assert chart.read_bytes().startswith(PNG) and chart.stat().st_size > 10_000
     for part in ("SIGKILL sent to rank", "recovery phases", "Identical", f"chart: {chart}"):
         assert part in done.stdout.replace("\n", ""), done.stdout
-    assert "recomputed, exact\n" in done.stdout and "On GPUs with steps of 1 s" in done.stdout, done.stdout
+    assert "recomputed, exact\n" in done.stdout and "see `keepstep cost`" in done.stdout, done.stdout
     assert "checksum" not in done.stdout and "generation" not in done.stdout, done.stdout
 
 

@@ -16,6 +16,7 @@ import keepstep
 from keepstep.cli.main import run as run_command
 from keepstep.client.step_reports import Final, RunReports, StepReport
 from keepstep.client.views.console import Console
+from keepstep.config import gpu_count
 from keepstep.errors import UsageError
 from keepstep.tools.demo import runs as demo
 from keepstep.tools.demo.charts import IncidentMark, draw_comparison
@@ -73,6 +74,7 @@ def test_equal_runs_are_identical_and_report_incident_costs() -> None:
         "recomputed_steps": 1,
         "kill_to_next_new_step_s": 0.75,
         "phases_s": {"detect": 0.001, "resume": 0.2},
+        "shared_gpu": None,
     }
 
 
@@ -118,6 +120,35 @@ def test_unsupported_interpreter_gets_model_aware_mode_and_the_reason(
     assert script is demo.MODEL_AWARE and "32-bit builds" in explanation
     with pytest.raises(UsageError, match=r"32-bit builds.*--mode model-aware"):
         demo.choose_script("transparent")
+
+
+def with_gpus(gpus: int, monkeypatch: pytest.MonkeyPatch, test: str = "") -> tuple[demo.DemoScript, str]:
+    for module in (demo, gpu_count):
+        monkeypatch.setattr(module, "visible_gpus", lambda: gpus)
+    monkeypatch.setattr(demo, "GPU_TEST", test)
+    return demo.choose_devices(demo.TRANSPARENT)
+
+
+@pytest.mark.parametrize(
+    ("gpus", "start", "shares"),
+    [
+        (1, "4 ranks and 1 spare share 1 GPU", True),
+        (4, "4 ranks and 1 spare share 4", True),
+        (5, "Each", False),
+    ],
+)
+def test_gpus_are_shared_only_if_too_few(
+    gpus: int, start: str, shares: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script, line = with_gpus(gpus, monkeypatch)
+    assert line.startswith(start) and (script.sharing is not None) == shares
+    assert script.uses_gpus and script.arguments == ("--gpu",)
+
+
+def test_demo_without_a_usable_gpu_trains_on_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert with_gpus(0, monkeypatch) == (demo.TRANSPARENT, "The ranks train on the CPU.")
+    script, line = with_gpus(2, monkeypatch, "import sys; sys.exit(f'it lacks {int(sys.argv[2]) >> 30} GiB')")
+    assert (script, line) == (demo.TRANSPARENT, "The ranks train on the CPU, because it lacks 3 GiB.")
 
 
 def test_unknown_mode_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
