@@ -20,6 +20,23 @@ def _requested(config: pytest.Config) -> bool:
     return any(path.resolve().is_relative_to(HERE) for path in paths)
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "needs_stub: uses the stub's switches or counters, or tests the stub")
+    config.addinivalue_line("markers", "several_gpus: needs a GPU for each worker, or another than cuda:0")
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if "stub" in getattr(item, "fixturenames", ()) or item.path.name.startswith("test_stub_"):
+        item.add_marker(pytest.mark.needs_stub)
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("needs_stub") and not hardware.uses_stub():
+        pytest.skip("needs the stub: set KEEPSTEP_TEST_CUDA=stub")
+    if item.get_closest_marker("several_gpus") and hardware.shares_gpu():
+        pytest.skip(f"needs {hardware.GPUS_NEEDED} GPUs")
+
+
 def pytest_ignore_collect(config: pytest.Config) -> bool | None:
     return None if _requested(config) else True
 
@@ -44,6 +61,8 @@ def baselines(session_dir: Path, request: pytest.FixtureRequest) -> Iterator[Pat
     with pytest.MonkeyPatch.context() as patch:
         if hardware.uses_stub():
             patch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+        if hardware.shares_gpu():
+            variables |= hardware.sharing_variables()
         for name, value in variables.items():
             patch.setenv(name, value)
         request.getfixturevalue("prefork")  # imports torch once; must inherit these variables
@@ -66,6 +85,4 @@ def lane(baselines: Path, tmp_path: Path) -> Lane:
 @pytest.fixture
 def stub(lane: Lane) -> Lane:
     """Like `lane`, for tests that use the stub's switches or counters."""
-    if not hardware.uses_stub():
-        pytest.skip("needs the stub: set KEEPSTEP_TEST_CUDA=stub")
     return lane

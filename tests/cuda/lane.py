@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 import subprocess
 import sys
 import time
@@ -11,10 +12,13 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from keepstep.system.gpu_sharing import slot_variables
+from tests.cuda import hardware
 from tests.integration import jobs
 from tests.integration.jobs import FinishedJob
 from tests.integration.paused_job import HELD, PausedJob, paused_job
 from tests.prefork.commands import WITH_TORCH
+from tests.support.stuck_jobs import processes_with, save_stacks
 from tests.support.waiting import wait_until
 
 TRAIN = str(Path(__file__).parent / "scripts" / "train.py")
@@ -58,9 +62,10 @@ class Lane:
         """
         options["faults"] = jobs.without_waits(options.get("faults", ()))
         options.setdefault("timeout_s", TIMEOUT_S)
-        return jobs.run_job(
-            self._new_folder() / "run", (*command_line(program), *extra), ranks=ranks, **options
-        )
+        folder = self._new_folder()
+        job = jobs.run_job(folder / "run", (*command_line(program), *extra), ranks=ranks, **options)
+        (folder / "console.txt").write_text(job.output)
+        return job
 
     def assert_recovers(self, program: Program, *faults: str, ranks: int = 2, **options: Any) -> FinishedJob:
         """Run with a spare and `faults`, and assert exact recovery. The baseline does not get `options`."""
@@ -90,11 +95,14 @@ class Lane:
         env = jobs.environment(**WITH_TORCH, **env, WORLD_SIZE=str(ranks), TEST_STORE=str(folder / "store"))
         processes = []
         with contextlib.ExitStack() as stack:
-            log = stack.enter_context((folder / "output").open("a"))
-            for rank in map(str, range(ranks)):
+            log = stack.enter_context((folder / "output.txt").open("a"))
+            for rank in range(ranks):
+                own = {"RANK": str(rank), "LOCAL_RANK": str(rank)}
+                if hardware.shares_gpu():
+                    own |= slot_variables(env, rank, 1, os.getpid())
                 process = subprocess.Popen(
                     [sys.executable, *command_line(program)],
-                    env=env | {"RANK": rank, "LOCAL_RANK": rank},
+                    env=env | own,
                     stdout=log,
                     stderr=log,
                 )
@@ -105,15 +113,19 @@ class Lane:
                 return [process.poll() for process in processes]
 
             def details() -> str:
-                return f"exit codes {codes()}\n{(folder / 'output').read_text()}"
+                return f"exit codes {codes()}\n{(folder / 'output.txt').read_text()}"
 
-            wait_until(
-                lambda: codes() == [0] * ranks,
-                TIMEOUT_S,
-                "all ranks to succeed",
-                ended=lambda: any(codes()),
-                details=details,
-            )
+            try:
+                wait_until(
+                    lambda: codes() == [0] * ranks,
+                    TIMEOUT_S,
+                    "all ranks to succeed",
+                    ended=lambda: any(codes()),
+                    details=details,
+                )
+            except AssertionError:
+                save_stacks(processes_with(TEST_STORE=env["TEST_STORE"]), folder)
+                raise
 
 
 def _step_until_switching(job: PausedJob) -> None:

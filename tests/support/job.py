@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from keepstep.client.job import status_of
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
+from tests.support.stuck_jobs import processes_with, save_stacks
 from tests.support.waiting import wait_until
 
 T = TypeVar("T")
@@ -87,4 +88,5 @@ class Job:
         try:
             return [launcher.wait(timeout_s or self.timeout_s) for launcher in self.launchers]
         except subprocess.TimeoutExpired:
+            save_stacks(processes_with(KEEPSTEP_RUN_DIR=str(self.run_dir)), self.run_dir)
             raise AssertionError(f"the job did not end:\n{self.output}") from None

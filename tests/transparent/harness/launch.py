@@ -15,7 +15,9 @@ from pathlib import Path
 import psutil
 
 from keepstep.ledger.rundir import RunDirectory
+from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE, torchrun_arguments
 from tests.support.job import KEEPSTEP, spawn
+from tests.support.stuck_jobs import processes_with
 from tests.support.waiting import wait_until
 from tests.transparent.harness.job import JobDescription
 from tests.transparent.harness.servers import prefork_socket
@@ -55,7 +57,10 @@ class Launch:
             str(self.job.ranks),
         )
         rendezvous = ("--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1")
-        self._start("launcher", [*torchrun, *rendezvous, *self.job.command])
+        command = self.job.command
+        if gpus := self._environment.get(SHARED_GPUS_VARIABLE):
+            command = torchrun_arguments(int(gpus), [sys.executable, "-u", *command])
+        self._start("launcher", [*torchrun, *rendezvous, *command])
 
     def start_keepstep(self) -> None:
         job = self.job
@@ -88,12 +93,7 @@ class Launch:
 
     def processes(self, node: str | None = None) -> list[psutil.Process]:
         """Return the live processes of this run, or of one node with its agent first."""
-        found = []
-        for process in psutil.process_iter():
-            with contextlib.suppress(psutil.Error, OSError):
-                variables = process.environ()
-                if variables.get(SOCKET_VARIABLE) == self.name and node in (None, variables.get("TEST_NODE")):
-                    found.append(process)
+        found = processes_with(**{SOCKET_VARIABLE: self.name}, **({"TEST_NODE": node} if node else {}))
         agent = self._commands[node].pid if node else None
         return sorted(found, key=lambda process: process.pid != agent)
 

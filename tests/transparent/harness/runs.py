@@ -13,6 +13,7 @@ from pathlib import Path
 
 from keepstep.wire.memory.shared_memory import WorkerSegment
 from tests.support.polling import readable
+from tests.support.stuck_jobs import save_stacks
 from tests.transparent.harness.injector import Injector
 from tests.transparent.harness.job import JobDescription
 from tests.transparent.harness.launch import Launch
@@ -87,6 +88,8 @@ def _run(
         if outcome.exit_code is not None:
             injector.finish()
             outcome.leftovers = launch.leftovers()
+        else:
+            save_stacks(launch.processes(), launch.folder)
     except Exception as error:
         error.add_note(outcome.describe())
         raise
