@@ -21,8 +21,10 @@ SOAK_PROCESSES ?= 5
 SOAK_FAULTS ?= 100
 FUZZ_INPUTS ?= 1000000
 CUDA_VENV ?= build/venv-cuda
-# Tests cannot share real GPUs.
-CUDA_PROCESSES ?= $(if $(shell command -v nvidia-smi),0,2)
+# The interpreter of `make test-gpu`, its parts (by default all) and its flags.
+GPU_PYTHON ?= $(PYTHON)
+GPU_PARTS ?=
+GPU_FLAGS ?=
 LEGACY_CUDA_VENV ?= build/venv-cuda-legacy
 # tests/cuda/test_torchtitan.py looks for its packages beside its environment.
 TITAN := $(dir $(abspath $(CUDA_VENV)))titan/site-packages
@@ -120,7 +122,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: help venv venv-cuda venv-cuda-legacy stacks titan pythons kubernetes demo demo-network test retest check docs format \
 	soak soak-gpu soak-world soak-healthy fuzz mutate bench bench-peers record-release clean $(addprefix test-,quick $(PLAIN_LANES) stored stacks other-stacks torchrec wheel cuda cuda-newest \
-	cuda-legacy nfs newer-slurm pythons torch without-extension plain gate promises extended newest newest-python all)
+	cuda-legacy gpu nfs newer-slurm pythons torch without-extension plain gate promises extended newest newest-python all)
 
 help:
 	@echo "make venv    create $(VENV) from pinned versions"
@@ -144,8 +146,9 @@ help:
 	@echo "  make test-schedulers   real Slurm and Kubernetes (root)"
 	@echo "  make test-nfs          a job on real NFS, under the kernel that .ci/guest-kernel downloads (root)"
 	@echo "  make test-wheel        install a wheel outside the checkout and run real jobs with it"
-	@echo "  make test-cuda         the CUDA and NCCL path, on GPUs or on a stub (CUDA_VENV=directory)"
+	@echo "  make test-cuda         the CUDA and NCCL path, on a stub (CUDA_VENV=directory)"
 	@echo "  make test-pythons      recover jobs under conda-forge's Python $(PYTHONS) (needs micromamba)"
+	@echo "make test-gpu  test and measure one or more real GPUs, with this machine's Python and PyTorch (GPU_PARTS='recipes costs')"
 	@echo "make kubernetes  install the Kubernetes control plane for test-schedulers (needs micromamba)"
 	@echo "make test-newer-slurm  the Slurm tests on Slurm 24.11 (root, Debian)"
 	@echo "make test-without-extension  snapshots, stored checkpoints and generated scripts with KEEPSTEP_EXTENSION=off"
@@ -349,14 +352,18 @@ venv-cuda-legacy:
 	$(call PREPARE_STUB,$(LEGACY_CUDA_VENV))
 
 # Arguments: the name of the JUnit file, the environment, the tests.
-RUN_CUDA = $(2)/bin/python -m pytest $(3) -n $(CUDA_PROCESSES) --durations=5 --junitxml=$(JUNIT)/$(1).xml $(SELECTION)
+RUN_CUDA = KEEPSTEP_TEST_CUDA=stub $(2)/bin/python -m pytest $(3) -n 2 --durations=5 --junitxml=$(JUNIT)/$(1).xml $(SELECTION)
 
 test-cuda: test-cuda-newest test-cuda-legacy
 
 # Megatron-Core cannot be imported with the newest PyTorch. Only the extended suite needs torchtitan.
 test-cuda-newest: venv-cuda $(if $(filter extended,$(or $(SUITE),extended)),titan)
-	$(call RUN_CUDA,cuda,$(CUDA_VENV),tests/cuda --ignore tests/cuda/test_megatron.py)
+	$(call RUN_CUDA,cuda,$(CUDA_VENV),tests/cuda --ignore tests/cuda/test_megatron.py --ignore tests/cuda/gpu)
 	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= $(CUDA_VENV)/bin/python -m pytest $(TORCH_UNIT_TESTS) --junitxml=$(JUNIT)/newest-torch.xml
+
+# It takes the machine's own Python and PyTorch, so it depends on no environment.
+test-gpu:
+	$(GPU_PYTHON) -m tests.cuda.gpu $(GPU_PARTS) $(GPU_FLAGS)
 
 test-cuda-legacy: venv-cuda-legacy
 	$(call RUN_CUDA,cuda-legacy,$(LEGACY_CUDA_VENV),$(addprefix tests/cuda/,$(LEGACY_CUDA_TESTS)))

@@ -22,7 +22,7 @@ def processes_with(**variables: str) -> list[psutil.Process]:
     return found
 
 
-def save_stacks(processes: Sequence[psutil.Process], folder: Path) -> None:
+def save_stacks(processes: Sequence[psutil.Process], folder: Path, *, always: bool = False) -> None:
     """End the processes, and write where each of them was to `stuck.stacks.txt`."""
-    if os.environ.get("PYTHONFAULTHANDLER") and processes:
+    if processes and (always or os.environ.get("PYTHONFAULTHANDLER")):
         (folder / "stuck.stacks.txt").write_text(abort_with_stacks(processes))

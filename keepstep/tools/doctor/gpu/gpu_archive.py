@@ -6,7 +6,7 @@ import contextlib
 import json
 import os
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -60,15 +60,21 @@ def redactor_for(environ: Mapping[str, str], token: str) -> Redactor:
     return redactor
 
 
-def write_archive(out: Path, folder: Path, report: Mapping[str, Any], redactor: Redactor) -> int:
-    """Pack the report and the files of `folder`, and return how many were left out. Raises OSError."""
+def write_archive(
+    out: Path,
+    folder: Path,
+    report: Mapping[str, Any],
+    redactor: Redactor,
+    patterns: Sequence[str] = _PATTERNS,
+) -> int:
+    """Pack the report and the matching files of `folder`, and return how many were left out. Raises OSError."""
     deadline_s = time.monotonic() + PACKING_S
     out.touch(mode=0o600)
     archive = Archive(MAX_TEXT_BYTES, MAX_ARCHIVE_BYTES, out)
     # Redacting the encoded text could remove the backslash before a quote.
     checks = [{key: redactor.clean_text(text) for key, text in check.items()} for check in report["checks"]]
     archive.add(f"{folder.name}/results.json", json.dumps({**report, "checks": checks}, indent=1).encode())
-    for path in dict.fromkeys(_files(folder)):
+    for path in dict.fromkeys(_files(folder, patterns)):
         name = str(path.relative_to(folder.parent))
         if time.monotonic() < deadline_s and (data := _both_ends(path)) is not None:
             archive.add(name, redactor.clean(data))
@@ -78,8 +84,8 @@ def write_archive(out: Path, folder: Path, report: Mapping[str, Any], redactor: 
     return len(archive.left_out)
 
 
-def _files(folder: Path) -> Iterator[Path]:
-    for pattern in _PATTERNS:
+def _files(folder: Path, patterns: Sequence[str]) -> Iterator[Path]:
+    for pattern in patterns:
         yield from (path for path in sorted(folder.glob(pattern)) if is_file(path) and not path.is_symlink())
 
 
