@@ -9,7 +9,10 @@ import torch
 import torch.distributed as dist
 
 import keepstep
+from keepstep.worker.process.torch_internals import RELEASE
 from tests.cuda.lane import Lane
+
+pytestmark = pytest.mark.skipif(RELEASE < (2, 14), reason="needs PyTorch 2.14")
 
 
 def gathers_and_exchanges() -> None:

@@ -5,7 +5,7 @@ import pytest
 from tests.suites.catalog import SUITES
 from tests.suites.command import MARKS, assert_as_under_torchrun
 
-pytestmark = MARKS
+pytestmark = [*MARKS, pytest.mark.several_gpus]  # PyTorch's tests choose their GPU by the rank
 
 
 class TestNccl:

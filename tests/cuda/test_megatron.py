@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import dataclasses
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
 from tests.cuda.lane import Lane
+from tests.cuda.libraries import needs_library
 from tests.cuda.test_one_queue import ABORTED, ONE_QUEUE, checked_logs
 from tests.stacks.checks import SCRIPTS, check_exact_recoveries, check_resume, count_scratch_buffers
 from tests.stacks.exports import Exported, check_emergency_export, check_export
 from tests.transparent.harness import JobDescription, Kill, check
 
-pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("baselines")]
+pytestmark = [
+    pytest.mark.timeout(900),
+    pytest.mark.usefixtures("baselines"),
+    needs_library("Megatron-Core", find_spec("megatron")),
+]
 
 
 def gpt(variant: str, steps: int, width: int = 32) -> JobDescription:

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.worker.process.torch_internals import RELEASE
+from tests.cuda.libraries import needs_library
 from tests.cuda.stub.build import prepend
 from tests.stacks.test_torchtitan import inputs
 from tests.support.trackers import event_file_points
@@ -29,9 +31,13 @@ from tests.transparent.harness.checks import recovery_faults
 from tests.transparent.harness.commands import command
 from tests.transparent.harness.drills import Drills, drill_results
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(1800)]
-
 PACKAGES = Path(sys.prefix).with_name("titan") / "site-packages"
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.timeout(1800),
+    needs_library("torchtitan and PyTorch 2.16", (PACKAGES / "torchtitan").exists() and RELEASE >= (2, 16)),
+]
+
 PRELOAD = (
     *("datasets", "grain.python", "renderers", "torch._inductor.compile_fx", "torch.utils.tensorboard"),
     *("torch.distributed.checkpoint", "torch.distributed.pipelining"),

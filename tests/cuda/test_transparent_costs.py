@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import os
 import time
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,9 @@ import torch.distributed as dist
 
 from keepstep.worker.session.watchers import stall_watch
 from keepstep.worker.tensors.checksums import checksums
+from tests.cuda import hardware
 from tests.cuda.lane import Lane
+from tests.cuda.libraries import needs_library
 from tests.cuda.stub import control
 from tests.transparent.harness import JobDescription, Kill, assert_equivalent, run_baseline, run_protected
 
@@ -26,7 +29,9 @@ MIRROR = ("--redundancy", "mirror")
 @pytest.mark.parametrize(
     ("layout", "options", "place"),
     [
-        ("trainer", (), "backward"),
+        pytest.param(
+            "trainer", (), "backward", marks=needs_library("Transformers", find_spec("transformers"))
+        ),
         ("bucket-views", (), "clipped"),
         ("fsdp", MIRROR, "backward"),
         ("experts", MIRROR, "backward"),
@@ -44,7 +49,8 @@ def test_job_with_5_percent_of_its_memory_free_trains_and_recovers(tmp_path, lay
 
 
 def start_ddp(width: int = 4) -> tuple[torch.nn.Module, torch.optim.Optimizer]:
-    os.environ["CUDA_VISIBLE_DEVICES"] = os.environ["LOCAL_RANK"]
+    if not hardware.shares_gpu():  # otherwise each worker sees only one already
+        os.environ["CUDA_VISIBLE_DEVICES"] = os.environ["LOCAL_RANK"]
     dist.init_process_group("nccl")
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, width).cuda())
     return model, torch.optim.SGD(model.parameters(), lr=0.1)

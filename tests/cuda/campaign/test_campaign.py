@@ -20,6 +20,8 @@ from tests.cuda.campaign.plan import (
 from tests.cuda.campaign.run import GpuCampaign, count_comparisons, unsafe_exits
 from tests.cuda.stub.peer_faults import PeerFault
 
+pytestmark = pytest.mark.needs_stub  # the campaign injects its faults through the stub
+
 
 def test_plans_follow_the_trace():
     plans = [draw(1, number, 500) for number in range(len(JOBS))]

@@ -18,6 +18,10 @@ def run_collectives(rank, step):
     """The ranks contribute `step` and `step + 1`."""
     low, high, peer = step, step + 1, 1 - rank
 
+    # Earlier releases of PyTorch have only the second names.
+    all_gather_single = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
+    reduce_scatter_single = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
+
     def own(count=1):
         return torch.full((count,), float(step + rank), device="cuda")
 
@@ -31,20 +35,20 @@ def run_collectives(rank, step):
         check([x], [expected])
     for factor in (2.0, torch.full((1,), 2.0, device="cuda")):
         dist.all_reduce(x := own(), dist._make_nccl_premul_sum(factor))
-        dist.reduce_scatter_single(y := empty(), own(2), dist._make_nccl_premul_sum(factor))
+        reduce_scatter_single(y := empty(), own(2), dist._make_nccl_premul_sum(factor))
         check([x, y], [2 * total] * 2)
     dist.broadcast(x := own(), 1)
     dist.reduce(y := own(), 0)
     check([x, y][: 2 - rank], [high, total][: 2 - rank])
     dist.all_gather(xs := [empty(), empty()], own())
     dist.all_gather(ys := [empty(1), empty(2)], own(1 + rank))
-    dist.all_gather_single(z := empty(2), own())
+    all_gather_single(z := empty(2), own())
     check([*xs, *ys, z], [low, high, low, high, high, low, high])
     dist.gather(own(), xs := [empty(), empty()] if rank else None, dst=1)
     dist.scatter(x := empty(), None if rank else [own(), own() + 5], src=0)
     check([x, *(xs or ())], [low + 5, low, high] if rank else [low])
     dist.reduce_scatter(x := empty(), [own(), own() * 2])
-    dist.reduce_scatter_single(y := empty(), own(2))
+    reduce_scatter_single(y := empty(), own(2))
     check([x, y], [total * (1 + rank), total])
     with dist._coalescing_manager():
         dist.all_reduce(x := own())
