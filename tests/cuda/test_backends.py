@@ -59,10 +59,10 @@ def test_sends_between_two_of_three_ranks_survive_recoveries(tmp_path, mode, bac
 def steps_a_pipeline_with_a_group_for_each_edge():
     dist.init_process_group("nccl")
     rank = dist.get_rank()
-    torch.cuda.set_device(rank)
+    torch.cuda.set_device(device := torch.device("cuda", int(os.environ["LOCAL_RANK"])))
     layer = torch.nn.Linear(4, 4, device="cuda")
     with dist.config.patch(pipeline_per_edge_p2p=True):
-        stage = PipelineStage(layer, rank, 2, torch.device("cuda", rank))
+        stage = PipelineStage(layer, rank, 2, device)
     batch = torch.ones(2, 4, device="cuda")
     ScheduleGPipe(stage, 2, loss_fn=torch.nn.MSELoss()).step(*[batch][rank:], target=batch)
     assert layer.weight.grad.any()

@@ -14,6 +14,7 @@ from torch.distributed import batch_isend_irecv
 
 import keepstep
 from keepstep.worker.groups.cuda_group import NcclGroup
+from tests.cuda import hardware
 from tests.cuda.lane import Lane
 
 pytestmark = pytest.mark.timeout(300)
@@ -70,7 +71,9 @@ def uses_backend_features() -> None:
 def test_backend_features_and_warning_for_another_gpu(lane: Lane) -> None:
     job = lane.run(uses_backend_features)
     assert job.status == 0, job.output
-    assert job.worker_log().count("is on cuda:0, but this worker's GPU is") == 1
+    assert job.worker_log().count("is on cuda:0, but this worker's GPU is") == (
+        0 if hardware.shares_gpu() else 1
+    )
 
 
 def selects_its_gpu_unprotected() -> None:
@@ -80,6 +83,7 @@ def selects_its_gpu_unprotected() -> None:
     dist.destroy_process_group()
 
 
+@pytest.mark.several_gpus
 def test_device_is_selected_without_the_launcher(lane: Lane) -> None:
     lane.spawn(selects_its_gpu_unprotected)
 

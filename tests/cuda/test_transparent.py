@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 from keepstep.patching.builtin_functions import unredirected
+from tests.cuda import hardware
 from tests.cuda.lane import Lane
 from tests.cuda.stub import build, control
 from tests.integration.agent.test_spare_forks import rejection_of_hook
@@ -138,7 +139,8 @@ def train_with_rank_1_compiled() -> None:
 def test_compiled_rank_names_the_gpu_for_which_spares_must_fill_caches(lane: Lane) -> None:
     job = lane.run(train_with_rank_1_compiled)
     sources = [note for note in job.ledger("note") if note.get("check") == "source"]
-    assert {note["rank"]: note["traits"][3:] for note in sources} == {0: [], 1: ["cuda:1"]}, job.output
+    device = "cuda:0" if hardware.shares_gpu() else "cuda:1"
+    assert {note["rank"]: note["traits"][3:] for note in sources} == {0: [], 1: [device]}, job.output
 
 
 def test_hsdp_restarts_the_ranks_that_have_communicated(tmp_path: Path) -> None:

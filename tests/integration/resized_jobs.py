@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from keepstep.client.step_reports import RunReports
+from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE, torchrun_arguments
 from tests.integration import jobs
 
 SCRIPT = str(jobs.SCRIPT.with_name("resizable.py"))
@@ -22,8 +24,10 @@ def by_hand(folder: Path, arguments: Sequence[str], phases: Phases) -> Reported:
     """Run the script without Keepstep, with one launch of torchrun for each phase."""
     folder.mkdir()
     for ranks, until in phases:
-        command = [sys.executable, *TORCHRUN.split(), "--nproc-per-node", str(ranks), SCRIPT, *arguments]
-        command += ["--until", str(until), "--by-hand", str(folder)]
+        script = [SCRIPT, *arguments, "--until", str(until), "--by-hand", str(folder)]
+        if gpus := os.environ.get(SHARED_GPUS_VARIABLE):
+            script = torchrun_arguments(int(gpus), [sys.executable, "-u", *script])
+        command = [sys.executable, *TORCHRUN.split(), "--nproc-per-node", str(ranks), *script]
         done = subprocess.run(
             command, env=jobs.environment(), capture_output=True, text=True, timeout=300, check=False
         )

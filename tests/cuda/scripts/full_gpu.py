@@ -16,7 +16,7 @@ from torch.distributed.nn.functional import all_to_all_single
 from tests.transparent.scripts.marks import mark
 
 WIDTH, LAYERS, STEPS, ACTIVATION_BYTES = 1024, 12, 7, 440 << 20
-layout, rank = sys.argv[1], int(os.environ["LOCAL_RANK"])
+layout, rank = sys.argv[1], int(os.environ["RANK"])
 
 
 class Activations(torch.autograd.Function):
@@ -89,7 +89,7 @@ def train(model):
         optimizer.zero_grad()
 
 
-torch.cuda.set_device(rank)
+torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 if limit_bytes := int(os.environ.get("LIMIT_BYTES", 0)):
     torch.cuda.set_per_process_memory_fraction(limit_bytes / torch.cuda.mem_get_info()[1])
 torch.manual_seed(rank if layout == "experts" else 0)

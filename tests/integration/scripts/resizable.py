@@ -138,8 +138,9 @@ def load_by_hand(training: Training, folder: Path) -> dict:
 
 
 def torch_generators() -> list[torch.Generator]:
-    on_device = [torch.cuda.default_generators[dist.get_rank()]] if torch.cuda.is_initialized() else []
-    return [torch.default_generator, *on_device]
+    if not torch.cuda.is_initialized():
+        return [torch.default_generator]
+    return [torch.default_generator, torch.cuda.default_generators[torch.cuda.current_device()]]
 
 
 def save_by_hand(training: Training, folder: Path, position: dict) -> None:

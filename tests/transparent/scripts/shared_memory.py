@@ -27,8 +27,9 @@ def make_state():
 
 
 dist.init_process_group("nccl" if torch.cuda.is_available() else "gloo")
-device = torch.device("cuda", dist.get_rank()) if torch.cuda.is_available() else torch.device("cpu")
-if device.type == "cuda":
+device = torch.device("cpu")
+if torch.cuda.is_available():
+    device = torch.device("cuda", dist.get_rank() % torch.cuda.device_count())
     torch.cuda.set_device(device)
 torch.manual_seed(dist.get_rank())
 layer = torch.nn.Linear(4, 1)
