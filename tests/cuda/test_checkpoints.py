@@ -2,11 +2,15 @@
 
 from pathlib import Path
 
+import pytest
+
 from keepstep.ledger.checkpoints import list_checkpoints
 from tests.cuda.lane import Lane
 from tests.integration import jobs
 from tests.integration.resized_jobs import SCRIPT, by_hand, reported
 from tests.support.checkpoints import assert_continues
+
+pytestmark = pytest.mark.timeout(400)
 
 PROGRAM = (str(jobs.SCRIPT.with_name("checkpointed.py")), "ddp", "fsdp", "--backend", "auto", "--until", "10")
 

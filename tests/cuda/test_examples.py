@@ -4,15 +4,21 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 import torch
 
+from tests.cuda import hardware
 from tests.cuda.lane import Lane
+
+pytestmark = pytest.mark.timeout(300)
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
 
 def test_gpt_recovers_exactly(lane: Lane) -> None:
     program = [str(EXAMPLES / "gpt.py"), "--steps", "6", "--batch", "1"]
+    if not hardware.uses_stub():  # a GPU sums the gradients of attention in any order
+        program.append("--deterministic")
     job = lane.assert_recovers(program, "rank=1,step=4,at=backward")
     assert "run.device is the CPU" not in job.output
 

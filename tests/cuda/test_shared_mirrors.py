@@ -9,6 +9,7 @@ import pytest
 
 from keepstep.client.job import status_of
 from keepstep.ledger.rundir import RunDirectory
+from tests.cuda import hardware
 from tests.cuda.lane import Lane
 from tests.support.nvidia_smi import CLUSTER, GPU, INACTIVE, LINKS, fabric, install_nvidia_smi
 from tests.support.waiting import wait_until
@@ -20,6 +21,13 @@ pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("baselines")]
 REPLICATED = Path(__file__).parent / "scripts" / "replicated.py"
 DDP = JobDescription(REPLICATED, ["20"], ranks=3)
 EVERY_RANK = (0, 1, 2)
+
+
+@pytest.fixture(autouse=True)
+def one_nvlink_domain(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Real GPUs may have no NVLink. On the stub, the agent's own discovery is part of the tests."""
+    if not hardware.uses_stub():
+        monkeypatch.setenv("KEEPSTEP_LABELS", "nvlink=test")
 
 
 def mirrors_of(outcome) -> dict[str, str]:

@@ -15,11 +15,12 @@ from tests.transparent.scripts.marks import mark
 
 STEPS = 9
 layout = sys.argv[1]
-rank = int(os.environ["LOCAL_RANK"])
-torch.cuda.set_device(rank)
+torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+torch.backends.cudnn.deterministic = True
 if limit_bytes := int(os.environ.get("LIMIT_BYTES", 0)):
     torch.cuda.set_per_process_memory_fraction(limit_bytes / torch.cuda.mem_get_info()[1])
 dist.init_process_group("nccl")
+rank = dist.get_rank()
 
 torch.manual_seed(0)
 if layout == "fsdp":

@@ -20,7 +20,7 @@ dist.init_process_group("nccl", device_id=device)
 torch.cuda.set_device(device)
 side = dist.new_group(backend="gloo")
 rank, size = dist.get_rank(), dist.get_world_size()
-assert device.index == rank
+assert device.index == (0 if hardware.shares_gpu() else rank)
 pair = dist.split_group(split_ranks=[[0, 1], list(range(2, size))])
 if hardware.uses_stub():
     control.configure(collective_ms=3, copy_ms=1)  # so that a missing wait reads stale data
@@ -33,13 +33,22 @@ head.register_comm_hook(None, default_hooks.allreduce_hook)
 optimizer = torch.optim.AdamW([*model.parameters(), *head.parameters()], lr=0.01, foreach=False)
 
 # The last rank starts its backward pass when rank 0 has nearly finished. Waiting for a bucket would deadlock.
+# So may a kernel's first launch on a real GPU, because loading it can wait for the running all-reduce.
+first_late_step = 0 if hardware.uses_stub() else 2
+
+
+def release_last_rank(gradient):
+    if step >= first_late_step:
+        dist.send(torch.ones(1), dst=size - 1, group=side)
+
+
 if rank == 0:
-    net[0].weight.register_hook(lambda _: dist.send(torch.ones(1), dst=size - 1, group=side))
+    net[0].weight.register_hook(release_last_rank)
 
 history = []
 for step in range(int(sys.argv[1])):
     loss = head(model(torch.randn(6, 8, device=device))).square().mean()
-    if rank == size - 1:
+    if rank == size - 1 and step >= first_late_step:
         dist.recv(torch.empty(1), src=0, group=side)
     mark("before backward")
     loss.backward()
