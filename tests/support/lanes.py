@@ -19,7 +19,7 @@ PATHS = {
     "compat": (
         *(
             f"compat/test_{name}.py"
-            for name in ("command_lines", "live_ledgers", "record", "released", "released_jobs")
+            for name in ("command_lines", "ledgers", "live_ledgers", "record", "released", "released_jobs")
         ),
         "environments/test_restricted.py",
         "environments/test_ordinary_user.py",
@@ -37,6 +37,7 @@ PATHS = {
 }
 # The tests outside the unit lanes that start no job, and so do not count towards the gate's limit.
 WITHOUT_JOBS = (
+    "tests/compat/test_ledgers.py",
     "tests/compat/test_released.py",
     "tests/compat/test_command_lines.py::test_released_pod_templates_have_the_same_effects",
     "tests/transparent/test_drills.py::test_every_script_is_drilled_or_has_a_reason_not_to_be",
@@ -46,7 +47,7 @@ SMOKE = (
     "tests/transparent/test_loops.py::test_module_level_loop",
     "tests/transparent/test_drills.py::test_every_script_is_drilled_or_has_a_reason_not_to_be",
     "tests/compat/test_released.py::test_commands_flags_routes_and_python_names_remain",
-    "tests/compat/test_released_jobs.py::test_released_script_and_settings_run_with_the_same_outputs[v0_6_0]",
+    "tests/compat/test_released_jobs.py::test_released_script_and_settings_run_with_the_same_outputs[v0_7_0]",
     "tests/environments/test_ordinary_user.py::test_launcher_and_worker_have_no_privileges[transparent]",
     "tests/model/test_model.py::test_invariants_hold_in_every_state[recovery-a zombie]",
 )
