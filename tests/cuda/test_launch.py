@@ -26,6 +26,15 @@ def test_spare_without_a_gpu_is_explained(stub: Lane) -> None:
     assert job.status == 0, job.output
     assert "3 slots but 2 visible GPUs" in job.output
     assert "cuda:2 does not exist" in job.output
+    assert "use keepstep run --share-gpus" in job.output
+
+
+@pytest.mark.parametrize(("visible", "gpus"), [("3", "1 GPU"), ("3,4", "2 GPUs")])
+def test_ranks_and_spare_share_gpus_when_asked(stub: Lane, visible: str, gpus: str) -> None:
+    job = stub.assert_recovers(
+        "--parallel ddp", "rank=1,step=5", options=["--share-gpus"], env={"CUDA_VISIBLE_DEVICES": visible}
+    )
+    assert f"3 workers share {gpus}," in job.output and "slots but" not in job.output, job.output
 
 
 def use_gpu() -> None:

@@ -41,6 +41,7 @@ def test_every_setting_can_come_from_each_source(tmp_path: Path, setting) -> Non
         "on-nan": "retry",
         "state-transport": "tcp",
         "spare-node": "yes",
+        "share-gpus": "yes",
         "open-metrics": "yes",
         "net-monitor": "yes",
         "no-transparent": "yes",
