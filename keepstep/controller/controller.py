@@ -52,6 +52,7 @@ from keepstep.ledger.exclusions import ExclusionRecord
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.status import live_status
 from keepstep.ledger.store import Ledger
+from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE
 from keepstep.wire.messages import AgentHello, Answer, JobSpec
 
 
@@ -154,7 +155,12 @@ class Controller:
         self.spec = spec
         self.run_dir = ledger.path.parent
         self.incidents = IncidentIndex()
-        self.health = HealthMonitor(policy or Policy(), partial(machine.snapshot, 0), self._put)
+        self.health = HealthMonitor(
+            policy or Policy(),
+            partial(machine.snapshot, 0),
+            self._put,
+            shares_gpus=SHARED_GPUS_VARIABLE in spec.env,
+        )
         self._machine, self._ledger, self._log_line = machine, ledger, log_line
         self._log_decision = log_decision or (lambda line: self._log_line(line.text, line.level))
         self._outlived, self._abandoned = workers_may_outlive, False

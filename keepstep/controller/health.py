@@ -35,10 +35,17 @@ class _Reading:
 class HealthMonitor:
     """The latest health readings. `snapshot()` returns the job's snapshot; `put` sends a signal to the state
     machine.
+
+    Ranks that share a GPU wait for each other's kernels, so with `shares_gpus` their times are not compared.
     """
 
     def __init__(
-        self, policy: Policy, snapshot: Callable[[], Mapping[str, Any]], put: Callable[[SignalSeen], None]
+        self,
+        policy: Policy,
+        snapshot: Callable[[], Mapping[str, Any]],
+        put: Callable[[SignalSeen], None],
+        *,
+        shares_gpus: bool = False,
     ) -> None:
         self._policy, self._snapshot, self._put = policy, snapshot, put
         rules = [rule for rule in self._policy.rules if rule.severity == "info"]
@@ -47,7 +54,7 @@ class HealthMonitor:
             item.kind: [rule for rule in rules if rule.kind in (ANY, item.kind)] for item in rules
         }
         self._nodes: dict[str, OrderedDict[tuple[str, str, str, int | None], _Reading]] = {}
-        self._stragglers = Stragglers()
+        self._stragglers = None if shares_gpus else Stragglers()
         self.ports = PortComparison()
 
     def post(self, signal: SignalSeen) -> None:
@@ -67,7 +74,9 @@ class HealthMonitor:
         `node`.
         """
         now_s = time.monotonic()
-        compared = self._stragglers.compare(node, seen.timed, now_s) if seen.timed else ()
+        compared = (
+            self._stragglers.compare(node, seen.timed, now_s) if self._stragglers and seen.timed else ()
+        )
         return self.record(node, (*self.ports.revise(node, seen.signals, now_s), *compared))
 
     def record(self, node: str, signals: Iterable[SignalSeen]) -> list[SignalSeen]:

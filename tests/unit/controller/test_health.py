@@ -129,6 +129,13 @@ def test_stragglers_are_compared_across_nodes_and_shown_by_rank() -> None:
     assert "2 windows of 10 s: migrate (slow-rank)" in text and "slow_rank rank0 0.909 │" in text
 
 
+def test_ranks_that_share_a_gpu_are_no_stragglers() -> None:
+    monitor = HealthMonitor(Policy(), dict, lambda signal: None, shares_gpus=True)
+    for steps in (100, 200, 300):
+        seen = HealthSeen(node="n1", timed=(timed(0, 0, 0.1, steps), timed(1, 1, 0.2, steps)))
+        assert monitor.on_report("n1", seen) == []
+
+
 def timed(rank: int, slot: int, compute_s: float, steps: int) -> ComputeTimed:
     return ComputeTimed(rank=rank, slot=slot, steps=steps, window=100, compute_s=compute_s, scatter_s=0.001)
 
