@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -13,18 +12,18 @@ import pytest
 from keepstep.system.gpu_sharing import LIMITS
 from keepstep.tools.local_job import read_notes
 from tests.cuda.lane import Lane
+from tests.cuda.test_prove import show_gpus
 
 LIMIT_S = 900
 
 pytestmark = pytest.mark.timeout(LIMIT_S + 30)
 
 
-def assert_identical_on_gpus(folder: Path, mode: str, **env: str) -> tuple[str, str | None]:
+def assert_identical_on_gpus(folder: Path, mode: str) -> tuple[str, str | None]:
     """Run the demo, and return its output and its report's `shared_gpu`."""
     flags = ("--steps=20", "--seed=1", f"--mode={mode}", "--json=result.json", "--out=demos")
     done = subprocess.run(
         [sys.executable, "-m", "keepstep", "demo", *flags],
-        env=os.environ | env,
         cwd=folder,
         capture_output=True,
         text=True,
@@ -40,13 +39,14 @@ def assert_identical_on_gpus(folder: Path, mode: str, **env: str) -> tuple[str, 
 
 
 @pytest.mark.parametrize("mode", ["transparent", "model-aware"])
-def test_demo_shares_one_gpu(lane: Lane, tmp_path: Path, mode: str) -> None:
-    first_gpu = os.environ.get("CUDA_VISIBLE_DEVICES", "0").split(",")[0]
-    output, shared_gpu = assert_identical_on_gpus(tmp_path, mode, CUDA_VISIBLE_DEVICES=first_gpu)
+def test_demo_shares_one_gpu(lane: Lane, tmp_path: Path, mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    show_gpus(1, monkeypatch)
+    output, shared_gpu = assert_identical_on_gpus(tmp_path, mode)
     assert output.count(" share 1 GPU") == output.count(LIMITS) == 1, output
     assert shared_gpu == LIMITS
 
 
-def test_demo_shares_nothing_with_five_gpus(stub: Lane, tmp_path: Path) -> None:
-    output, shared_gpu = assert_identical_on_gpus(tmp_path, "transparent", CUDA_STUB_DEVICES="5")
+@pytest.mark.several_gpus
+def test_demo_shares_nothing_with_five_gpus(lane: Lane, tmp_path: Path) -> None:
+    output, shared_gpu = assert_identical_on_gpus(tmp_path, "transparent")
     assert "has its own GPU" in output and LIMITS not in output and shared_gpu is None, output

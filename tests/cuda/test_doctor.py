@@ -65,8 +65,7 @@ def doctor(
     **env: str,
 ) -> subprocess.CompletedProcess[str]:
     visible = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1,2,3").split(",")[:gpus]
-    present = int(os.environ.get("CUDA_STUB_DEVICES", "8")) if hardware.uses_stub() else hardware.gpu_count()
-    if present < gpus:
+    if len(visible) < gpus:
         pytest.skip(f"needs {gpus} GPUs")
     return subprocess.run(
         [sys.executable, *program, *COMMAND, *options, f"--time-limit={limit_s}"],

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.system.gpu_sharing import LIMITS
+from tests.cuda import hardware
 from tests.integration.jobs import keepstep
 from tests.integration.operations.test_prove import prove, prove_noisy
 
@@ -40,7 +41,10 @@ def script(tmp_path: Path) -> str:
 
 
 def show_gpus(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1,2").split(",")[:count]
+    """Leave this many GPUs visible, without the lane's own sharing. The command has to arrange that itself."""
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1,2,3,4").split(",")[:count]
+    for name in hardware.sharing_variables():
+        monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ",".join(visible))
 
 
@@ -52,9 +56,10 @@ def test_one_gpu_is_shared_by_all_runs(lane, script, monkeypatch):
     assert result["shared_gpu"] == LIMITS
 
 
-@pytest.mark.parametrize(("gpus", "arguments"), [(2, ["shared"]), (3, [])], ids=["no spare's", "enough"])
-def test_baselines_share_if_the_run_with_faults_must(stub, script, monkeypatch, gpus, arguments):
-    monkeypatch.setenv("CUDA_STUB_DEVICES", str(gpus))
+@pytest.mark.several_gpus
+@pytest.mark.parametrize(("gpus", "arguments"), [(2, ["shared"]), (3, [])], ids=["two", "three"])
+def test_baselines_share_if_the_run_with_faults_must(lane, script, monkeypatch, gpus, arguments):
+    show_gpus(gpus, monkeypatch)
     code, result, output = prove("--kill=rank=1,step=4", script, *arguments)
     assert (code, result["identical"], result["equals_torchrun"]) == (0, True, True), output
     assert (" share " in output, result["shared_gpu"]) == ((True, LIMITS) if arguments else (False, None))
