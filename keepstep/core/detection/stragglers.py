@@ -19,6 +19,10 @@ from keepstep.core.policy.rules import USUAL_FOR_RANK_0
 
 SOURCE, KIND = "straggler", "slow_rank"
 MIN_RATIO = 1.03  # relative to the median of the other ranks
+# Fewer ranks than this cannot show how much healthy ones differ: the spread of a single other rank is zero.
+# Their lag must therefore reach the ratio at which the built-in policy migrates a rank.
+MIN_RANKS_FOR_SPREAD = 8
+MIN_RATIO_WITHOUT_SPREAD = 1.10
 MIN_EXCESS_S = 0.002  # per step; smaller differences are interpreter noise
 MIN_DEVIATIONS = 5.0  # required excess, in standard deviations across ranks
 MIN_STANDARD_ERRORS = 3.0  # required excess, in standard errors of its own median
@@ -37,7 +41,8 @@ class _Slot:
     timed: ComputeTimed
     reported_s: float
     judged: int  # step count at the end of the last evaluated window
-    slow: int = 0  # consecutive slow windows
+    # Its ratios to the others in the last windows, or 1 where noise can explain the lag.
+    ratios: tuple[float, ...] = (1.0,) * WINDOWS
 
 
 @dataclass(slots=True)
@@ -57,7 +62,7 @@ class _ExtraWork:
             return
         # The extra work may take a fixed time, or grow with the step.
         usual_s = max(median_s + self.excess_s, median_s * self.ratio)
-        is_slower = timed.compute_s > MIN_SLOWDOWN * usual_s and _is_slow(timed, usual_s, scatter_s)
+        is_slower = timed.compute_s > MIN_SLOWDOWN * usual_s and _exceeds_noise(timed, usual_s, scatter_s)
         self.exceeded = self.exceeded + 1 if is_slower else 0
 
 
@@ -81,7 +86,7 @@ class Stragglers:
             if old is None or old.timed.rank != one.rank or one.steps < old.timed.steps:
                 found[one.slot] = _Slot(one, now_s, judged=one.steps - one.window)
             else:
-                found[one.slot] = _Slot(one, now_s, old.judged, old.slow)
+                found[one.slot] = _Slot(one, now_s, old.judged, old.ratios)
         self._nodes[node] = found
         self._refresh(now_s)
         if len(self._times) < 2:
@@ -105,15 +110,16 @@ class Stragglers:
             times = self._times.copy()
             times.remove(timed.compute_s)
             others = spread(times)
+        ratio = timed.compute_s / others[0]
         if timed.steps >= slot.judged + timed.window:
             slot.judged = timed.steps
-            slot.slow = slot.slow + 1 if _is_slow(timed, *others) else 0
+            slot.ratios = (*slot.ratios[1:], ratio if _exceeds_noise(timed, *others) else 1.0)
             if timed.rank == 0:
                 self._extra_work.note_window(timed, *others)
         detail = f"compute time {timed.compute_s:.3g} s per step, other ranks {others[0]:.3g} s"
         # The verdict is that of the last full windows, but the ratio is current. A warning needs both.
-        ratio = timed.compute_s / others[0]
-        is_slow = slot.slow >= WINDOWS and ratio > MIN_RATIO and timed.compute_s - others[0] > MIN_EXCESS_S
+        min_ratio = MIN_RATIO if len(self._times) >= MIN_RANKS_FOR_SPREAD else MIN_RATIO_WITHOUT_SPREAD
+        is_slow = min(ratio, *slot.ratios) > min_ratio and timed.compute_s - others[0] > MIN_EXCESS_S
         if timed.rank == 0 and is_slow and self._extra_work.exceeded < WINDOWS:
             detail += f", {USUAL_FOR_RANK_0}"
         return SignalSeen(
@@ -150,12 +156,7 @@ def _stale(slot: _Slot, now_s: float) -> bool:
     return now_s >= slot.reported_s + STALE_S
 
 
-def _is_slow(timed: ComputeTimed, median_s: float, scatter_s: float) -> bool:
+def _exceeds_noise(timed: ComputeTimed, median_s: float, scatter_s: float) -> bool:
     error_s = MEDIAN_ERROR * timed.scatter_s / math.sqrt(timed.window)
     excess_s = timed.compute_s - median_s
-    return excess_s > max(
-        (MIN_RATIO - 1) * median_s,
-        MIN_EXCESS_S,
-        MIN_DEVIATIONS * scatter_s,
-        MIN_STANDARD_ERRORS * error_s,
-    )
+    return excess_s > max(MIN_EXCESS_S, MIN_DEVIATIONS * scatter_s, MIN_STANDARD_ERRORS * error_s)

@@ -63,12 +63,26 @@ def flagged(fleet: Fleet, slow: Mapping[int, float], windows: int = 4) -> set[in
     }
 
 
-@pytest.mark.parametrize("ranks", [2, 3, 8])
-@pytest.mark.parametrize(("slow", "found"), [(0.05, 0.7), (0.10, 1.0), (0.15, 1.0)])
+@pytest.mark.parametrize(
+    ("ranks", "slow", "found"),
+    [(2, 0.13, 1.0), (3, 0.13, 1.0), (7, 0.13, 1.0), (8, 0.05, 0.7), (8, 0.10, 1.0), (8, 0.15, 1.0)],
+)
 def test_only_the_slow_rank_is_reported(ranks: int, slow: float, found: float) -> None:
     signals = [flagged(Fleet(ranks, seed), {1: slow}) for seed in range(20)]
     assert set().union(*signals) == {1}
     assert sum(map(bool, signals)) >= found * len(signals)
+
+
+@pytest.mark.parametrize(
+    ("ranks", "own_s", "severity"),
+    [(2, 0.334, "info"), (4, 0.334, "info"), (7, 0.334, "info"), (8, 0.334, "warn"), (2, 0.345, "warn")],
+)
+def test_small_lag_is_reported_only_among_enough_ranks(ranks: int, own_s: float, severity: str) -> None:
+    detector = Stragglers()
+    for steps in (100, 200, 300):
+        timed = [one(rank, own_s if rank == 1 else 0.308, steps) for rank in range(ranks)]
+        signal = detector.compare("n0", timed, float(steps))[1]
+    assert signal.severity == severity and signal.value == round(own_s / 0.308, 3)
 
 
 @pytest.mark.slow
@@ -194,10 +208,10 @@ def test_rank_0_migrates_only_if_it_has_become_slower(
 @pytest.mark.parametrize(
     ("rank", "times_s", "severity"),
     [
-        (1, (1.0, 1.05), "warn"),
-        (1, (1.0, 1.02), "info"),
-        (1, (1.06, 1.06), "info"),
-        (1, (0.01, 0.011), "info"),
+        (1, (1.0, 1.12), "warn"),
+        (1, (1.0, 1.08), "info"),
+        (1, (1.15, 1.15), "info"),
+        (1, (0.01, 0.0115), "info"),
         (0, (1.0, 1.0), "info"),
     ],
     ids=["still slow", "faster again", "the other slows down", "steps get short", "rank 0"],
@@ -214,7 +228,7 @@ def test_warning_between_windows_needs_a_current_lag(rank, times_s, severity):
         ]
         return detector.compare("n0", timed, steps / 10)[0]
 
-    report(WINDOW, 1.0, 1.06)
-    assert report(2 * WINDOW, 1.0, 1.06).severity == "warn"
+    report(WINDOW, 1.0, 1.15)
+    assert report(2 * WINDOW, 1.0, 1.15).severity == "warn"
     signal = report(2 * WINDOW + 10, *times_s)
     assert signal.severity == severity and "first steps" not in signal.detail
