@@ -289,6 +289,12 @@ def measured(benchmark: str, figures: Mapping[str, float]) -> Iterator[tuple[Bud
             yield budget, value
 
 
+def print_missed(benchmark: str, figures: Mapping[str, float]) -> None:
+    for budget, value in measured(benchmark, figures):
+        if not budget.meets(value, budget.target):
+            print(f"missed target: {budget.describe(value, budget.target)}")
+
+
 def enforce(benchmark: str, figures: Mapping[str, float], *, quick: bool, partial: bool = False) -> None:
     """Print the missed targets, and raise SystemExit if a figure is incorrect, has regressed or is missing.
 
@@ -301,10 +307,9 @@ def enforce(benchmark: str, figures: Mapping[str, float], *, quick: bool, partia
         for invariant in INVARIANTS
         if (value := invariant.value(figures)) is not None and not invariant.meets(value, invariant.target)
     ]
+    print_missed(benchmark, figures)
     published = read_published().get(benchmark, {})
     for budget, value in measured(benchmark, figures):
-        if not budget.meets(value, budget.target):
-            print(f"missed target: {budget.describe(value, budget.target)}")
         before = published.get(budget.name)
         if before is not None and not budget.meets(value, limit := budget.regression_limit(before)):
             failures.append(

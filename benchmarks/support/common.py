@@ -36,12 +36,21 @@ def start(main: Callable[[Options], None], description: str | None) -> None:
         main(options)
 
 
-def parse_options(description: str | None, argv: Sequence[str] | None = None) -> Options:
-    """Read --quick and --json; the first line of `description` is the help text."""
-    parser = argparse.ArgumentParser(description=(description or "").partition("\n")[0])
+def parse_options(
+    description: str | None,
+    argv: Sequence[str] | None = None,
+    *,
+    parents: Sequence[argparse.ArgumentParser] = (),
+    namespace: argparse.Namespace | None = None,
+) -> Options:
+    """Read --quick and --json, and the options of `parents` into `namespace`.
+
+    The first line of `description` is the help text.
+    """
+    parser = argparse.ArgumentParser(description=(description or "").partition("\n")[0], parents=parents)
     parser.add_argument("--quick", action="store_true", help="run fewer repeats")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures to this file")
-    parsed = parser.parse_args(argv)
+    parsed = parser.parse_args(argv, namespace or argparse.Namespace())
     return Options(parsed.quick, parsed.json, Path(parser.prog).stem)
 
 
@@ -80,7 +89,8 @@ def commit() -> str:
     """Return the checked-out commit, followed by "-dirty" if the measured code differs from it."""
 
     def git(*arguments: str) -> str:
-        return subprocess.check_output(["git", "-C", str(ROOT), *arguments], text=True, timeout=60).strip()
+        command = ["git", "-C", str(ROOT), *arguments]
+        return subprocess.check_output(command, text=True, stderr=subprocess.DEVNULL, timeout=60).strip()
 
     try:
         changed = git("status", "--porcelain", "--", *MEASURED_CODE)
@@ -105,6 +115,21 @@ def versions(*packages: str) -> dict[str, str]:
     return found
 
 
+def write_json(
+    options: Options,
+    figures: Mapping[str, float],
+    seeds: Mapping[str, int] | None = None,
+    packages: Sequence[str] = (),
+    machine: Mapping[str, str] | None = None,
+) -> None:
+    """Write the figures, seeds and versions to the --json file, if any. `machine` adds to the versions."""
+    if options.json is not None:
+        found = versions(*packages) | dict(machine or {})
+        body = {"figures": dict(figures), "seeds": dict(seeds or {}), "versions": found}
+        options.json.parent.mkdir(parents=True, exist_ok=True)
+        options.json.write_text(json.dumps(body, indent=2, sort_keys=True) + "\n")
+
+
 def write_results(
     options: Options,
     figures: Mapping[str, float],
@@ -118,9 +143,7 @@ def write_results(
     Raises SystemExit if a figure of a full run is incorrect, has regressed or is missing. None is required if
     the run was `partial`.
     """
-    if options.json is not None:
-        body = {"figures": dict(figures), "seeds": dict(seeds or {}), "versions": versions(*packages)}
-        options.json.write_text(json.dumps(body, indent=2, sort_keys=True) + "\n")
+    write_json(options, figures, seeds, packages)
     budgets.enforce(options.benchmark, figures, quick=options.quick, partial=partial)
 
 
