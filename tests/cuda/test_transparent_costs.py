@@ -12,6 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from keepstep.worker.process.torch_internals import RELEASE
 from keepstep.worker.session.watchers import stall_watch
 from keepstep.worker.tensors.checksums import checksums
 from tests.cuda import hardware
@@ -131,7 +132,8 @@ def use_symmetric_memory() -> None:
     from torch.distributed import _symmetric_memory
 
     model, optimizer = start_ddp()
-    assert dist.ProcessGroup.get_group_store(dist.group.WORLD) is not None
+    if RELEASE >= (2, 14):  # earlier releases take no store from a group's subclass
+        assert dist.ProcessGroup.get_group_store(dist.group.WORLD) is not None
     for step in range(6):
         if step == 3:
             with pytest.raises(RuntimeError):  # the stub has none
