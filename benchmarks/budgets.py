@@ -16,7 +16,7 @@ import psutil
 
 PUBLISHED = Path(__file__).with_name("published.json")  # benchmark -> Budget.name -> value
 QUICK_S = 50.0  # time limit of a quick run
-LONGER_QUICK_S = {"step_cost": 150.0, "doctor_cost": 100.0}  # they start ten and six jobs
+LONGER_QUICK_S = {"step_cost": 150.0}  # it starts ten jobs
 FINISH_RATIO = 1.10  # maximum run time with faults, relative to plain DDP without
 FASTER = {"torchft": 4, "torchrun": 20}  # minimum recovery speed-up
 
@@ -110,21 +110,17 @@ BUDGETS = {
         Budget("loader_save_added", 0.005, "Transparent mode: time that saving a shuffle buffer adds to the steps", "{:.2%}", tolerance=3),
         Budget("late_recovery_s", 1.5, "Transparent mode: recovery after step 1,010, relative to step 110", RATIO, of="early_recovery_s", tolerance=1.5),
     ),
+    "gpu": (
+        Budget("vision_added", 0.01, "Time added to ResNet-50's step on a GPU, without a mirror", "{:.0%}"),
+        Budget("vision_mirrored_added", 0.06, "Time added to ResNet-50's step on a GPU, with a mirror", "{:.0%}"),
+        Budget("vision_mirror_ms", 4, "Time that its mirror adds to ResNet-50's step", "{:.0f} ms"),
+        Budget("llama_added", 0.03, "Time added to a Llama's step on a GPU, without a mirror", "{:.0%}"),
+        Budget("mirrored_added", 0.03, "Time added to a Llama's step on a GPU, with a mirror", "{:.0%}"),
+        Budget("mirrored_extra_gib", 1, "That Llama's extra GPU memory, allocated", "{:.1f} GiB"),
+    ),
     "step_cost": (
-        Budget("vision_added", 0.06, "Time added to a vision model's step of 0.1 s, modelled", SHARE, tolerance=1.5),
-        Budget("llama_ddp_added", 0.01, "Time added to a Llama's DDP step of 1 s, modelled", SHARE, tolerance=1.5),
-        Budget("fsdp_7b_added", 0.02, "Time added to a 7B FSDP2 step of 1 s, modelled", SHARE, tolerance=1.5),
         Budget("shard_checks_ms", 5, "Host time of a 7B shard's checksums and comparisons per step", "{:.1f} ms"),
         Budget("full_collections_ratio", 1.2, "Full garbage collections, relative to torchrun", "{:.2f}", tolerance=1.5),
-        Budget("status_error", 0.2, "Difference between the overhead in `keepstep status` and the modelled one", "{:.0%}", tolerance=3),
-    ),
-    "doctor_cost": (
-        Budget("ddp_host_ms", 4, "The doctor's script: host time added to a DDP step", "{:.1f} ms"),
-        Budget("aware_ddp_host_ms", 4, "The doctor's script: the same in model-aware mode", "{:.1f} ms"),
-        Budget("sharded_host_ms", 4, "The doctor's script: host time added to a sharded step", "{:.1f} ms"),
-        Budget("mirror_host_ms", 4, "The doctor's script: host time added by a mirror", "{:.1f} ms"),
-        Budget("aware_mirror_host_ms", 4, "The doctor's script: host time added by a mirror in model-aware mode", "{:.1f} ms"),
-        Budget("mirror_kernels_ms_per_gb", 5, "The doctor's script: a mirror's kernels per GB that it sends", "{:.1f} ms", tolerance=1.2),
     ),
     "sharded": (
         Budget("step_ratio", 1.10, "Step time with mirrors, relative to plain FSDP2", RATIO, tolerance=1.1),
@@ -226,11 +222,12 @@ REQUIRED_FIGURES = {
         *("commit_cpu_ddp", "commit_cpu_fsdp", "commit_cpu_lora", "stop_over_kill"),
         *("late_recovery_ratio", "loader_save_added"),
     ),
-    "step_cost": (
-        *("vision_added", "llama_ddp_added", "fsdp_7b_added", "shard_checks_ms", "full_collections_ratio"),
-        *("status_error", "planted_stall_added", "torchrun_noise"),
+    "gpu": (
+        *(budget.figure for budget in BUDGETS["gpu"]),
+        "vision_torchrun_step_ms",
+        "llama_torchrun_step_ms",
     ),
-    "doctor_cost": tuple(budget.figure for budget in BUDGETS["doctor_cost"]),
+    "step_cost": ("shard_checks_ms", "full_collections_ratio", "planted_stall_added", "torchrun_noise"),
     "sharded": (
         *("runs", "identical_runs", "committed_steps_lost"),
         *("step_ratio", "async_save_ratio", "mirror_memory_ratio", "zero_traffic_ratio"),

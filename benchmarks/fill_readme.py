@@ -3,7 +3,7 @@
 python benchmarks/fill_readme.py build        # reads build/recovery.json and so on
 
 It also writes published.json, against which later runs are checked for regressions. The figures of a benchmark
-that has no file in the folder are left unchanged.
+that has no file in the folder are left unchanged. A gpu.json must be that of a full run on a real GPU.
 """
 
 from __future__ import annotations
@@ -18,14 +18,13 @@ from typing import Any
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
 from benchmarks import budgets
-from benchmarks.support.break_even import smallest_paying_gpus
+from benchmarks.support.break_even import MAX_GPUS, smallest_paying_gpus
 
 ROOT = Path(__file__).resolve().parent.parent
 README = ROOT / "README.md"
 RESULTS = ROOT / "benchmarks" / "README.md"
 SUMMARY = ROOT / "docs" / "benchmarks.md"
 COST_DEFAULTS = ROOT / "keepstep" / "tools" / "cost" / "defaults.py"
-STEP_MODEL = COST_DEFAULTS.with_name("step_model.py")
 
 # For each benchmark: label -> format string over the benchmark's figures.
 TABLES = {
@@ -53,31 +52,14 @@ TABLES = {
         "Not in the ratio: share of a core for agent and controller, for torchrun": "{launcher_cores:.1%}, {torchrun_cores:.1%}",
     },
     "step_cost": {
-        "A second torchrun job: time added; with a planted stall of 1%": "{torchrun_noise:+.2%}; {planted_stall_added:+.2%}",
-        **{
-            f"{counted}: vision, Llama DDP, Llama FSDP2": ", ".join(
-                template.replace("JOB", job) for job in ("vision", "llama_ddp", "llama_fsdp")
-            )
-            for counted, template in (
-                ("Host time per step under torchrun", "{JOB_host_ms:.0f} ms"),
-                ("torchrun's slowest step, beyond its median", "{JOB_torchrun_slowest_ms:.0f} ms"),
-                (
-                    "Time added without the mirror (by `keepstep status`)",
-                    "{JOB_added:.1%} ({JOB_status_added:.1%})",
-                ),
-                ("The same in model-aware mode", "{JOB_aware_added:.1%} ({JOB_aware_status_added:.1%})"),
-                ("Time added if the kernels take four times the host's time", "{JOB_scaled_added:.1%}"),
-                (
-                    "Full collections in 1,000 steps (torchrun; model-aware mode)",
-                    "{JOB_full_collections:.1f} ({JOB_torchrun_full_collections:.1f}; {JOB_aware_full_collections:.1f})",
-                ),
-            )
-        },
+        "Full collections in 1,000 steps (torchrun; model-aware mode): vision, Llama DDP, Llama FSDP2": ", ".join(
+            f"{{{job}_full_collections:.1f}} ({{{job}_torchrun_full_collections:.1f}}; {{{job}_aware_full_collections:.1f}})"
+            for job in ("vision", "llama_ddp", "llama_fsdp")
+        ),
         "Full collections of the three jobs together, relative to torchrun": "{full_collections_ratio:.2f}",
         **{
-            f"7B shard, {mode}, {part}: host time, kernels, waits, GPU memory traffic, GPU time": (
-                f"{{{key}_ms:.1f}} ms, {{{key}_kernels:,.0f}}, {{{key}_waits:.0f}}, "
-                f"{{{key}_gb:.0f}} GB, {{{key}_device_ms:.1f}} ms"
+            f"7B shard, {mode}, {part}: CPU time of the training thread, kernels, waits, GPU memory traffic": (
+                f"{{{key}_ms:.1f}} ms, {{{key}_kernels:,.0f}}, {{{key}_waits:.0f}}, {{{key}_gb:.0f}} GB"
             )
             for mode, part, key in (
                 ("transparent mode", "checksums and comparisons", "shard_checks"),
@@ -86,19 +68,7 @@ TABLES = {
                 ("model-aware mode", "whole mirror", "shard_aware_mirror"),
             )
         },
-        "7B shard: time that the mirror adds on the queue, in transparent and in model-aware mode": "{shard_lost_ms:.0f} ms, {shard_aware_lost_ms:.0f} ms",
-        "7B shard: sent to the mirror per step, which is not in that time": "{shard_sent_gb:.1f} GB",
-        **{
-            f"Shared mirror of {model}: time on the queue, wait for the gradients' transfer, time added (in model-aware mode)": (
-                f"{{{key}_lost_ms:.0f}} ms, {{{key}_transfer_ms:.0f}} ms, {{{key}_added:.0%}} ({{{key}_aware_added:.0%}})"
-            )
-            for model, key in (("ResNet-50", "shared_vision"), ("a 0.9B Llama", "shared_llama"))
-        },
-    },
-    "doctor_cost": {
-        "Host time added to a step: DDP, DDP in model-aware mode, FSDP2": "{ddp_host_ms:.1f} ms, {aware_ddp_host_ms:.1f} ms, {sharded_host_ms:.1f} ms",
-        "Host time added by a mirror, in transparent and in model-aware mode": "{mirror_host_ms:.1f} ms, {aware_mirror_host_ms:.1f} ms",
-        "A mirror's kernels, per GB that it sends": "{mirror_kernels_ms_per_gb:.1f} ms",
+        "7B shard: sent to the mirror per step": "{shard_sent_gb:.1f} GB",
     },
     "transparent": {
         "Step time under torchrun, and Keepstep's relative to it": "{step_s:.2f} s, {step_ratio:.2f}",
@@ -312,26 +282,36 @@ README_HEADER = (
     "| System | Lines to change | A kill costs | Steps lost | Whole run | Has run on GPUs |",
     "|---|---|---|---|---|---|",
 )
-# The jobs of the README's and the manual's tables of overheads, with their names in the figures of step_cost.py.
-TYPICAL_JOBS = {
+# The jobs of the README's and the manual's tables of overheads, with their names in the figures of gpu.py.
+GPU_JOBS = {
     "ResNet-50, DDP, 0.1 s": "vision",
-    "Llama, DDP, 1 s": "llama_ddp",
-    "Llama 7B, FSDP2, 1 s": "fsdp_7b",
+    "ResNet-50 with a mirror": "vision_mirrored",
+    "Llama 1B, FSDP2, 1 s": "llama",
+    "Llama 1B with a mirror": "mirrored",
 }
+RESOLUTION = 0.03  # two runs of the Llama under torchrun have differed by 2.4%
 PAYING_HEADER = ("| Job and step | Overhead | Pays from |", "|---|---|---|")
-MODES_HEADER = (
-    "| Job and step | Transparent mode | Its slowest step | Model-aware mode | Its slowest step |",
-    "|---|---|---|---|---|",
+GPU_COLUMNS = {
+    "By `keepstep status`": "{JOB_claimed:.0%}",
+    "Extra GPU memory, allocated": "{JOB_extra_gib:.1f} GiB",
+    "Reserved": "{JOB_extra_reserved_gib:.1f} GiB",
+    "Extra host memory": "{JOB_extra_host_gib:.1f} GiB",
+}
+GPU_SENTENCES = (
+    "Under torchrun, ResNet-50's step took {vision_torchrun_step_ms:.0f} ms, and the Llama's {llama_torchrun_step_ms:,.0f} ms.",
+    "The Llama's peak there was {llama_torchrun_allocated_gib:.0f} GiB of GPU memory.",
+    "With its mirror, it needed {mirrored_settling_steps:.0f} steps to come within 15% of its steady time.",
+    "A kill cost it {mirrored_recovery_s:.0f} s, without a spare.",
+    "At a stop, saving its {mirrored_save_gb:.0f} GB took {mirrored_save_s:.0f} s.",
 )
-MODES_ROW = (
-    "{JOB_added:.1%} | +{JOB_slowest_ms:.0f} ms | {JOB_aware_added:.1%} | +{JOB_aware_slowest_ms:.0f} ms"
-)
-# The constants of COST_DEFAULTS and STEP_MODEL, with their benchmarks and figures. The first two jobs have steps of 1 s.
-COST_CONSTANTS = {
-    "MIRRORED_ADDED_S": ("step_cost", "fsdp_7b_added"),
-    "REPLICATED_ADDED_S": ("step_cost", "llama_ddp_added"),
-    "RECOVERY_STEPS": ("transparent", "trainer_recovery_steps"),
-    **{figure.upper(): ("doctor_cost", figure) for figure in budgets.REQUIRED_FIGURES["doctor_cost"]},
+# The constants of COST_DEFAULTS are named after these figures.
+COST_FIGURES = {
+    "gpu": (
+        "vision_torchrun_step_ms",
+        "llama_torchrun_step_ms",
+        *(f"{job}_added" for job in GPU_JOBS.values()),
+    ),
+    "transparent": ("trainer_recovery_steps",),
 }
 HEADER = ("| Measurement | Result |", "|---|---|")
 SOURCE = re.compile(r"^- (?P<source>Commit .*): (?P<scripts>`.*`)\.$", re.MULTILINE)
@@ -342,6 +322,14 @@ class Missing:
 
     def __format__(self, _: str) -> str:
         return "n/a"
+
+
+def filled(template: str, figures: dict[str, float]) -> str:
+    """Return the formatted template, or nothing if one of its figures is missing."""
+    try:
+        return template.format_map(figures)
+    except KeyError:
+        return ""
 
 
 def row(label: str, template: str, result: dict[str, Any]) -> str:
@@ -362,10 +350,11 @@ def sources(text: str, results: dict[str, dict[str, Any]]) -> str:
     by_script = {
         script: line["source"] for line in SOURCE.finditer(text) for script in line["scripts"].split(", ")
     }
-    for benchmark in results.keys() & TABLES.keys():
+    for benchmark in results.keys() & {*TABLES, "gpu"}:
         machine = results[benchmark]["versions"]
+        gpu = filled(" and one {gpu} (driver {driver}, NCCL {nccl})", machine)
         by_script[f"`{benchmark}.py`"] = (
-            f"Commit `{machine.get('commit', 'unknown')}` on {machine['cores']} CPU cores ({machine['processor']}), "
+            f"Commit `{machine.get('commit', 'unknown')}` on {machine['cores']} CPU cores ({machine['processor']}){gpu}, "
             f"torch {machine['torch']}, Python {machine['python']}"
         )
     scripts: dict[str, list[str]] = {}
@@ -409,56 +398,87 @@ def update_results(text: str, results: dict[str, dict[str, Any]]) -> str:
     return replace_block(text, "sources", sources(text, results))
 
 
-def paying_row(label: str, added: float | None) -> str:
-    if added is None:
-        return f"| {label} | not measured |"
-    gpus = smallest_paying_gpus(added)
-    size = "no size" if gpus is None else f"{float(f'{gpus:.2g}'):,.0f} GPUs"
-    return f"| {label} | {added:.1%} | {size} |"
+def shown_overhead(added: float) -> str:
+    return f"Under {RESOLUTION:.0%}" if added < RESOLUTION else f"{added:.0%}"
+
+
+def paying_row(label: str, added: float) -> str:
+    gpus = smallest_paying_gpus(max(added, RESOLUTION))
+    if gpus is None:
+        size = f"Never, up to {MAX_GPUS:,} GPUs"
+    else:
+        size = f"{float(f'{gpus:.2g}'):,.0f} GPUs{' or fewer' if added < RESOLUTION else ''}"
+    return f"| {label} | {shown_overhead(added)} | {size} |"
 
 
 def update_readme(text: str, results: dict[str, dict[str, Any]]) -> str:
     if "peers" in results:
         rows = [row(label, template, results["peers"]) for label, template in HEADLINES.items()]
         text = replace_block(text, "figures", "\n".join([*README_HEADER, *rows]))
-    if "step_cost" in results:
-        figures = results["step_cost"]["figures"]
-        rows = [paying_row(label, figures.get(f"{job}_added")) for label, job in TYPICAL_JOBS.items()]
+    if "gpu" in results:
+        rows = [
+            paying_row(label, results["gpu"]["figures"][f"{job}_added"]) for label, job in GPU_JOBS.items()
+        ]
         text = replace_block(text, "overhead", "\n".join([*PAYING_HEADER, *rows]))
     return text
 
 
 def update_summary(text: str, results: dict[str, dict[str, Any]]) -> str:
-    if "step_cost" not in results:
+    if "gpu" not in results:
         return text
-    rows = [
-        row(label, MODES_ROW.replace("JOB", job), results["step_cost"]) for label, job in TYPICAL_JOBS.items()
-    ]
-    return replace_block(text, "typical-jobs", "\n".join([*MODES_HEADER, *rows]))
+    figures = results["gpu"]["figures"]
+    rows = [("Job and step", "Overhead", *GPU_COLUMNS)]
+    for label, job in GPU_JOBS.items():
+        cells = (filled(template.replace("JOB", job), figures) or "–" for template in GPU_COLUMNS.values())
+        rows.append((label, shown_overhead(figures[f"{job}_added"]), *cells))
+    header, *lines = (f"| {' | '.join(cells)} |" for cells in rows)
+    sentences = filter(None, (filled(template, figures) for template in GPU_SENTENCES))
+    block = [header, "|---" * len(rows[0]) + "|", *lines, "", *sentences]
+    return replace_block(text, "gpu", "\n".join(block))
 
 
 def update_cost_defaults(source: str, results: dict[str, dict[str, Any]]) -> str:
     """Set the constants of `keepstep cost`. Raises SystemExit if one of their figures would be unpublished."""
-    published = publish(results)
-    for constant, (benchmark, figure) in COST_CONSTANTS.items():
-        if (value := published[benchmark].get(figure)) is None:
-            raise SystemExit(f"keepstep cost needs the figure {figure}: run all parts of {benchmark}.py")
-        source = re.sub(rf"^{constant} = .*$", f"{constant} = {value:.3g}", source, flags=re.MULTILINE)
+    constants = {"GPU": json.dumps(results["gpu"]["versions"]["gpu"])} if "gpu" in results else {}
+    for benchmark in results.keys() & COST_FIGURES.keys():
+        for figure in COST_FIGURES[benchmark]:
+            if (value := results[benchmark]["figures"].get(figure)) is None:
+                raise SystemExit(f"keepstep cost needs the figure {figure}: run all parts of {benchmark}.py")
+            constants[figure.upper()] = f"{value:.4g}"
+    for constant, text in constants.items():
+        source = re.sub(rf"^{constant} = .*$", f"{constant} = {text}", source, flags=re.MULTILINE)
     return source
 
 
+def why_unpublishable(gpu: dict[str, Any]) -> str | None:
+    """Say why a result of gpu.py cannot replace the published one."""
+    versions = gpu["versions"]
+    if versions.get("devices") != "real":
+        return "is from the CUDA stub, whose times mean nothing"
+    if versions.get("run") != "full":
+        return "is from a quick run"
+    if versions.get("transformers") == "not installed":
+        return "has the times of a stand-in for the Llama: install transformers"
+    if missing := [name for name in budgets.REQUIRED_FIGURES["gpu"] if name not in gpu["figures"]]:
+        return f"lacks {', '.join(missing)}"
+    return None
+
+
 def main(folder: Path) -> None:
-    names = sorted({*TABLES, "peers"})
+    names = sorted({*TABLES, "peers", "gpu"})
     paths = [folder / f"{name}.json" for name in names]
     results = {path.stem: json.loads(path.read_text()) for path in paths if path.exists()}
     if not results:
         raise SystemExit(f"{folder} has no JSON file for {', '.join(names)}: run make bench first")
+    if "gpu" in results and (reason := why_unpublishable(results["gpu"])):
+        raise SystemExit(
+            f"{folder / 'gpu.json'} {reason}. Remove it, or run benchmarks/gpu.py in full on a GPU"
+        )
     updates = {
         RESULTS: update_results,
         README: update_readme,
         SUMMARY: update_summary,
         COST_DEFAULTS: update_cost_defaults,
-        STEP_MODEL: update_cost_defaults,
     }
     texts = {path: update(path.read_text(encoding="utf-8"), results) for path, update in updates.items()}
     for path, text in texts.items():

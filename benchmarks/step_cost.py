@@ -1,10 +1,12 @@
 """The time that Keepstep would add to a healthy step on GPUs, modelled from real host work. It needs no GPU.
 
+A real GPU loses far more time than this model says, so its times are not published. See gpu.py.
+
 Narrow models train on two CPU ranks under torchrun and in both modes, and their launch times feed a simulated queue
 of kernels. The part `shard` runs mirrors on the CUDA stub, with the tensor sizes of a 7B model's shard, and of two
 DDP jobs whose replicas share one. benchmarks/README.md has the method. A full run takes about 7 minutes on two cores, and a quick one about 2.
 
-`--only PART...` runs some of vision, llama_ddp, llama_fsdp and shard. `fsdp_7b_added` needs the last two.
+`--only PART...` runs some of vision, llama_ddp, llama_fsdp and shard. `fsdp_7b_modelled_added` needs the last two.
 """
 
 from __future__ import annotations
@@ -55,17 +57,20 @@ def shard_figures(folder: Path, steps: int) -> dict[str, float]:
 def combined_figures(figures: Mapping[str, float]) -> dict[str, float]:
     """Return the figures that follow from several parts, as far as those have run."""
     combined = {}
-    if "llama_fsdp_added" in figures and "shard_lost_ms" in figures:
+    if "llama_fsdp_modelled_added" in figures and "shard_lost_ms" in figures:
         step_ms = 1000 * figures["llama_fsdp_step_s"]
         for mode in ("", "aware_"):
             # The sum gives no credit for host work of one part that the other's kernels would hide.
             mirror_added = figures[f"shard_{mode}lost_ms"] / step_ms
-            combined[f"fsdp_7b_{mode}added"] = figures[f"llama_fsdp_{mode}added"] + mirror_added
+            combined[f"fsdp_7b_{mode}modelled_added"] = (
+                figures[f"llama_fsdp_{mode}modelled_added"] + mirror_added
+            )
             combined[f"fsdp_7b_{mode}slowest_ms"] = max(
                 figures[f"llama_fsdp_{mode}slowest_ms"] + figures[f"shard_{mode}lost_ms"],
-                figures[f"llama_fsdp_{mode}added"] * step_ms + figures[f"shard_{mode}slowest_lost_ms"],
+                figures[f"llama_fsdp_{mode}modelled_added"] * step_ms
+                + figures[f"shard_{mode}slowest_lost_ms"],
             )
-    measured = [workload.name for workload in WORKLOADS if f"{workload.name}_added" in figures]
+    measured = [workload.name for workload in WORKLOADS if f"{workload.name}_modelled_added" in figures]
     collections = [
         (figures[f"{name}_full_collections"], figures[f"{name}_torchrun_full_collections"])
         for name in measured
@@ -80,7 +85,7 @@ def combined_figures(figures: Mapping[str, float]) -> dict[str, float]:
         combined["full_collections_ratio"] = protected / plain
     if measured:
         combined["status_error"] = max(
-            abs(figures[f"{name}_status_added"] / figures[f"{name}_added"] - 1) for name in measured
+            abs(figures[f"{name}_status_added"] / figures[f"{name}_modelled_added"] - 1) for name in measured
         )
     return combined
 

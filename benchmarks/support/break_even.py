@@ -11,7 +11,8 @@ from keepstep.tools.cost.inputs import MINUTE_H, FailureRate, Inputs
 from keepstep.tools.cost.strategies import Strategy, strategies
 
 NODE_GPUS = 8
-SIZES = range(NODE_GPUS, 100_000, NODE_GPUS)
+MAX_GPUS = 16_384  # the largest job whose failures have been published
+SIZES = range(NODE_GPUS, MAX_GPUS + 1, NODE_GPUS)
 
 
 def cluster(gpus: int, *, is_local: bool = False) -> tuple[Inputs, Strategy]:

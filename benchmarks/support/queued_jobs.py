@@ -45,7 +45,6 @@ class QueuedWorkload:
     warm_up_turns: int
     timed_turns: int
     has_control: bool = False
-    script: Path = JOB
 
 
 class StatusTotals(NamedTuple):
@@ -64,7 +63,7 @@ def queued_figures(folder: Path, workload: QueuedWorkload) -> dict[str, float]:
             launcher = TORCHRUN if mode == "torchrun" else LAUNCHER
             arguments = [workload.name, mode, str(workload.turn_steps), str(stall_s)]
             return stack.enter_context(
-                stepped_job(folder / f"{workload.name}-{name}", launcher, arguments, workload.script)
+                stepped_job(folder / f"{workload.name}-{name}", launcher, arguments, JOB)
             )
 
         jobs = {mode: launch(mode, mode) for mode in ("torchrun", *MODES)}
@@ -90,7 +89,7 @@ def queued_figures(folder: Path, workload: QueuedWorkload) -> dict[str, float]:
     for mode, prefix in zip(MODES, ("", "aware_"), strict=True):
         slowed = slowdown(steps_s(turns[mode], workload.device_s), baseline_s)
         status_s = (after[mode].added_s - before[mode].added_s) / (after[mode].steps - before[mode].steps)
-        figures[f"{prefix}added"] = slowed.added
+        figures[f"{prefix}modelled_added"] = slowed.added
         figures[f"{prefix}slowest_ms"] = 1000 * slowed.slowest_s
         figures[f"{prefix}status_added"] = status_s / figures["step_s"]
         figures[f"{prefix}full_collections"] = 1000 * full_collections_per_step(turns[mode])

@@ -29,7 +29,6 @@ from benchmarks.support.kernel_queue import BACKWARD_SHARE, FORWARD_SHARE, Launc
 from benchmarks.support.skipped_kernels import SkippedKernels
 from benchmarks.workloads.host_clock import HostClock
 from keepstep.core.types import Attempt, Lineage
-from keepstep.tools.cost.step_model import LOCAL_BYTES_PER_S
 from keepstep.transparent.tensors.division import shard_of
 from keepstep.worker.mirror.fingerprints import Fingerprinter, PendingFingerprints
 from keepstep.worker.mirror.gradients import GradientLog
@@ -43,6 +42,7 @@ from keepstep.worker.tensors.device_budget import budget_of
 Shape = tuple[int, ...]
 
 RANKS = 8
+LOCAL_BYTES_PER_S = 20e9  # assumed from each GPU to host memory
 WARM_UP_STEPS = 6  # the mirror tries its replay in the first updates, and learns when gradients are final
 CHECKS = ((Fingerprinter, "take"), (PendingFingerprints, "read"), (GradientLog, "finish"))
 

@@ -131,7 +131,7 @@ class MigrationFlags:
         Option(
             metavar="SHARE",
             help="Time that live migration adds, relative to the step without it. "
-            "[default: the time that Keepstep's benchmarks add to a sharded job, over --step-time]",
+            "[default: estimated for --step-time from two jobs with mirrors on a GPU]",
         ),
     ] = None
 

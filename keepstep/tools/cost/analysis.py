@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from keepstep.core.overhead import OVERHEAD_CEILING
+from keepstep.core.overhead import OVERHEAD_CEILING, format_overhead
 from keepstep.tools.cost.formulas import unavailable, wall_per_segment
 from keepstep.tools.cost.inputs import YEAR_H, Inputs
 from keepstep.tools.cost.simulation import Deviations, simulate
@@ -262,6 +262,13 @@ def caveats(analysis: CostAnalysis) -> list[str]:
     today, moving = analysis.row("checkpoint"), analysis.row("migration")
     assert today is not None and moving is not None
     sentences = []
+    if moving.money > today.money:
+        limit = analysis.break_even["checkpoint"]
+        remedy = "cost more even at 0%" if limit is None else f"pay below {format_overhead(limit)}"
+        sentences.append(
+            f"Live migration does not pay: with an overhead of {format_overhead(inputs.overhead)}, it costs "
+            f"{money(moving.money - today.money)} a year more than your current checkpoints. It would {remedy}."
+        )
     tuned = analysis.row("daly")
     if tuned is not None and tuned.money < today.money:
         extra = tuned.money - moving.money

@@ -24,6 +24,10 @@ from keepstep.tools.cost.inputs import SECOND_H, Inputs
 
 # Training continues during most of a migration, so its duration is no pause.
 _RECOVERIES = (FailureOutcome.REPLICA, FailureOutcome.MIRROR, FailureOutcome.RECONNECTED)
+OWN_TIME_ONLY = (
+    "A ledger's overhead counts only Keepstep's own time, and a GPU can lose over twice as much. For --step-overhead, "
+    "compare the step time with a run under KEEPSTEP_DISABLE=1."
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,6 +144,8 @@ def with_measurements(
     if "overhead" not in explicit:
         inputs, sentence = _with_overhead(inputs, job)
         sentences.append(sentence)
+        if job.overhead_by_cause:
+            sentences.append(OWN_TIME_ONLY)
     if "recovery_h" not in explicit:
         inputs, sentence = _with_recovery(inputs, job)
         sentences.append(sentence)

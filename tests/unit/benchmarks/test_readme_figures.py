@@ -19,8 +19,7 @@ VERSIONS = {"commit": "abc1234", "processor": "Z80", "cores": "64", "torch": "2"
 
 def measured(benchmark: str) -> dict:
     """Return a result in which every figure is 777."""
-    jobs = [fill_readme.MODES_ROW.replace("JOB", job) for job in fill_readme.TYPICAL_JOBS.values()]
-    templates = [*fill_readme.TABLES[benchmark].values(), *jobs]
+    templates = fill_readme.TABLES[benchmark].values()
     names = [name for text in templates for _, name, _, _ in string.Formatter().parse(text) if name]
     return {"figures": dict.fromkeys(names, 777.0), "versions": VERSIONS}
 
@@ -30,12 +29,27 @@ def changed_lines(before: str, after: str) -> list[str]:
 
 
 ALL = {name: measured(name) for name in fill_readme.TABLES}
+GPU_VERSIONS = VERSIONS | {"devices": "real", "run": "full", "gpu": "Voodoo", "driver": "1", "nccl": "2"}
+GPU_FIGURES = {
+    "vision_torchrun_step_ms": 80,
+    "vision_added": 0.05,
+    "vision_mirrored_added": 0.5,
+    "vision_mirror_ms": 36,
+    "llama_torchrun_step_ms": 1200,
+    "llama_added": -0.004,
+    "mirrored_added": 0.03,
+    "mirrored_extra_gib": 7.77,
+    "mirrored_recovery_s": 21.2,
+}
+GPU = {"figures": GPU_FIGURES, "versions": GPU_VERSIONS}
 MACHINE = "on 64 CPU cores (Z80), torch 2, Python 3"
 
 
 def test_one_commit_and_machine_are_stated_once() -> None:
-    page = fill_readme.update_results(RESULTS, ALL)
-    assert page.count("CPU cores") == page.count(f"- Commit `abc1234` {MACHINE}: `acknowledgement.py`, ") == 1
+    page = fill_readme.update_results(RESULTS, ALL | {"gpu": GPU})
+    on_cpus, on_gpu = [line for line in page.splitlines() if "CPU cores" in line]
+    assert on_cpus.startswith(f"- Commit `abc1234` {MACHINE}: `acknowledgement.py`, ")
+    assert on_gpu.endswith("(Z80) and one Voodoo (driver 1, NCCL 2), torch 2, Python 3: `gpu.py`.")
 
 
 def test_rerun_changes_only_its_own_rows_and_commit() -> None:
@@ -50,19 +64,22 @@ def test_rerun_changes_only_its_own_rows_and_commit() -> None:
     ]
 
 
-def test_readme_says_from_which_size_each_typical_job_pays() -> None:
-    figures = {"vision_added": 777.0, "llama_ddp_added": 0.01, "fsdp_7b_added": 0.03}
-    page = fill_readme.update_readme(README, {"step_cost": {"figures": figures}})
-    assert [list(table_cells(page, label).values())[1:] for label in fill_readme.TYPICAL_JOBS] == [
-        ["77700.0%", "no size"],
-        ["1.0%", "180 GPUs"],
-        ["3.0%", "1,500 GPUs"],
+def test_readme_says_from_which_size_each_measured_job_pays() -> None:
+    page = fill_readme.update_readme(README, {"gpu": GPU})
+    assert [list(table_cells(page, label).values())[1:] for label in fill_readme.GPU_JOBS] == [
+        ["5%", "2,700 GPUs"],
+        ["50%", "Never, up to 16,384 GPUs"],
+        ["Under 3%", "1,500 GPUs or fewer"],
+        ["3%", "1,500 GPUs"],
     ]
 
 
-def test_readme_has_the_published_overheads() -> None:
-    published = {"step_cost": {"figures": budgets.read_published()["step_cost"]}}
+def test_pages_have_the_published_overheads() -> None:
+    published = {"gpu": {"figures": budgets.read_published()["gpu"]}}
     assert fill_readme.update_readme(README, published) == README, "run benchmarks/fill_readme.py"
+    summary = fill_readme.SUMMARY.read_text(encoding="utf-8")
+    for label in fill_readme.GPU_JOBS:
+        assert table_cells(summary, label)["Overhead"] == table_cells(README, label)["Overhead"]
 
 
 def test_rerun_changes_only_its_own_headlines() -> None:
@@ -111,24 +128,58 @@ def test_readme_has_the_medians_of_the_published_comparison(system: str) -> None
         assert shown[heading].rstrip("×") == published[source].split()[0], "run benchmarks/fill_readme.py"
 
 
-def test_manual_gives_the_overhead_of_typical_jobs_in_both_modes() -> None:
-    summary = fill_readme.SUMMARY.read_text(encoding="utf-8")
-    updated = fill_readme.update_summary(summary, {"step_cost": ALL["step_cost"]})
-    for label in fill_readme.TYPICAL_JOBS:
-        assert f"| {label} |" in summary
-        assert f"| {label} | 77700.0% | +777 ms | 77700.0% | +777 ms |" in updated
+@pytest.fixture
+def copied_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
+    """Let fill_readme.py write to copies of its files."""
+    pages = [(fill_readme, name) for name in ("README", "RESULTS", "SUMMARY", "COST_DEFAULTS")]
+    for module, name in ((budgets, "PUBLISHED"), *pages):
+        monkeypatch.setattr(module, name, Path(shutil.copy(getattr(module, name), tmp_path / name)))
+    return list(tmp_path.iterdir())
+
+
+def test_one_command_publishes_a_run_on_a_gpu(tmp_path: Path, copied_pages: list[Path]) -> None:
+    (tmp_path / "gpu.json").write_text(json.dumps(GPU))
+    fill_readme.main(tmp_path)
+    texts = {path.name: path.read_text(encoding="utf-8") for path in copied_pages}
+    assert "| ResNet-50 with a mirror | 50% | Never" in texts["README"]
+    assert "| at most 1.0 GiB | 7.8 GiB | `gpu.py` |" in texts["RESULTS"]
+    assert "| Llama 1B with a mirror | 3% | – | 7.8 GiB | – | – |" in texts["SUMMARY"]
+    assert "A kill cost it 21 s" in texts["SUMMARY"] and "At a stop" not in texts["SUMMARY"]
+    assert {'GPU = "Voodoo"', "MIRRORED_ADDED = 0.03", "LLAMA_TORCHRUN_STEP_MS = 1200"} < set(
+        texts["COST_DEFAULTS"].splitlines()
+    )
+    assert budgets.read_published()["gpu"]["vision_mirror_ms"] == 36
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({"versions": GPU_VERSIONS | {"devices": "stub"}}, "is from the CUDA stub"),
+        ({"versions": GPU_VERSIONS | {"run": "quick"}}, "is from a quick run"),
+        ({"versions": GPU_VERSIONS | {"transformers": "not installed"}}, "stand-in for the Llama"),
+        ({"figures": {"vision_added": 0.1}}, "lacks vision_mirrored_added, "),
+    ],
+)
+def test_unrepresentative_run_of_the_gpu_benchmark_changes_nothing(
+    tmp_path: Path, copied_pages: list[Path], change: dict, reason: str
+) -> None:
+    before = [path.read_bytes() for path in copied_pages]
+    (tmp_path / "gpu.json").write_text(json.dumps(GPU | change))
+    with pytest.raises(SystemExit, match=reason):
+        fill_readme.main(tmp_path)
+    assert [path.read_bytes() for path in copied_pages] == before
 
 
 def test_rerun_sets_only_its_own_defaults_of_the_cost_command() -> None:
     source = fill_readme.COST_DEFAULTS.read_text(encoding="utf-8")
-    results = {"step_cost": {"figures": {"fsdp_7b_added": 0.98765, "llama_ddp_added": 0.5}}}
+    results = {"transparent": {"figures": {"trainer_recovery_steps": 9.87654}}}
     updated = fill_readme.update_cost_defaults(source, results)
-    assert changed_lines(source, updated) == ["MIRRORED_ADDED_S = 0.988", "REPLICATED_ADDED_S = 0.5"]
+    assert changed_lines(source, updated) == ["TRAINER_RECOVERY_STEPS = 9.877"]
 
 
 def test_partial_run_cannot_unpublish_a_default_of_the_cost_command() -> None:
-    with pytest.raises(SystemExit, match=r"needs the figure fsdp_7b_added: run all parts of step_cost\.py"):
-        fill_readme.update_cost_defaults("", {"step_cost": {"figures": {"vision_added": 0.1}}})
+    with pytest.raises(SystemExit, match=r"trainer_recovery_steps: run all parts of transparent\.py"):
+        fill_readme.update_cost_defaults("", {"transparent": {"figures": {"step_ratio": 1.1}}})
 
 
 @pytest.mark.parametrize("placeholder", ["not run", "not measured", "n/a"])
@@ -137,13 +188,8 @@ def test_every_published_cell_has_a_figure(placeholder: str) -> None:
     assert [row for row in rows if f" {placeholder}" in row] == []
 
 
-def test_rerun_replaces_its_published_values_and_misses(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rerun_replaces_its_published_values_and_misses(tmp_path: Path, copied_pages: list[Path]) -> None:
     before = budgets.read_published()
-    pages = [(fill_readme, name) for name in ("README", "RESULTS", "SUMMARY", "COST_DEFAULTS", "STEP_MODEL")]
-    for module, name in ((budgets, "PUBLISHED"), *pages):
-        monkeypatch.setattr(module, name, Path(shutil.copy(getattr(module, name), tmp_path / name)))
     figures = {"check_share_0p8m": 0.005, "check_share_16m": 0.006}
     (tmp_path / "replica_check.json").write_text(json.dumps({"figures": figures, "versions": VERSIONS}))
     fill_readme.main(tmp_path)

@@ -72,8 +72,8 @@ def test_full_collection_needs_both_of_cpythons_conditions(middle_collections, p
 def job_figures(name, *, added, status_added, collections, torchrun_collections):
     figures = {
         "step_s": 1.0,
-        "added": added,
-        "aware_added": added / 2,
+        "modelled_added": added,
+        "aware_modelled_added": added / 2,
         "slowest_ms": 50,
         "aware_slowest_ms": 20,
         "status_added": status_added,
@@ -97,9 +97,9 @@ SHARD = {
 def test_7b_job_is_the_narrow_job_plus_the_shards_mirror():
     assert step_cost.combined_figures(VISION | FSDP | SHARD) == pytest.approx(
         {
-            "fsdp_7b_added": 0.05,
+            "fsdp_7b_modelled_added": 0.05,
             "fsdp_7b_slowest_ms": 80,
-            "fsdp_7b_aware_added": 0.07,
+            "fsdp_7b_aware_modelled_added": 0.07,
             "fsdp_7b_aware_slowest_ms": 110,
             "full_collections_ratio": 6,
             "status_error": 0.3,

@@ -1,5 +1,7 @@
 """`keepstep cost` derives its overhead and recovery time from the step time and the published benchmarks."""
 
+import re
+
 import pytest
 
 from benchmarks import budgets
@@ -12,9 +14,18 @@ COST = ("cost", "--gpus", "64", "--failures", "100", "--json", "-")
 
 @pytest.fixture
 def round_figures(monkeypatch):
-    monkeypatch.setattr(defaults, "MIRRORED_ADDED_S", 0.04)
-    monkeypatch.setattr(defaults, "REPLICATED_ADDED_S", 0.01)
-    monkeypatch.setattr(defaults, "RECOVERY_STEPS", 6.0)
+    """With a mirror, 50 ms are added to a step of 0.1 s, and 410 ms to one of 1 s. Without one, 10 ms and none."""
+    figures = {
+        "VISION_TORCHRUN_STEP_MS": 100,
+        "VISION_ADDED": 0.1,
+        "VISION_MIRRORED_ADDED": 0.5,
+        "LLAMA_TORCHRUN_STEP_MS": 1000,
+        "LLAMA_ADDED": -0.01,
+        "MIRRORED_ADDED": 0.41,
+        "TRAINER_RECOVERY_STEPS": 6.0,
+    }
+    for name, value in figures.items():
+        monkeypatch.setattr(defaults, name, value)
 
 
 def explanations(found):
@@ -23,21 +34,21 @@ def explanations(found):
 
 def test_constants_are_the_published_figures():
     published = budgets.read_published()
-    figures = (
-        published["step_cost"]["fsdp_7b_added"],
-        published["step_cost"]["llama_ddp_added"],
-        published["transparent"]["trainer_recovery_steps"],
-    )
-    constants = (defaults.MIRRORED_ADDED_S, defaults.REPLICATED_ADDED_S, defaults.RECOVERY_STEPS)
+    names = ("vision_added", "vision_mirrored_added", "llama_added", "mirrored_added")
+    figures = {name: published["gpu"][name] for name in names}
+    figures["trainer_recovery_steps"] = published["transparent"]["trainer_recovery_steps"]
+    constants = {name: getattr(defaults, name.upper()) for name in figures}
     assert constants == pytest.approx(figures, rel=0.005), "run benchmarks/fill_readme.py"
 
 
 @pytest.mark.parametrize(
     ("flags", "overhead", "recovery_s"),
     [
-        ((), 0.04, 186),
-        (("--step-time", "10s"), 0.004, 240),
-        (("--step-time", "100ms"), 0.4, 180.6),
+        ((), 0.41, 186),
+        (("--step-time", "10s"), 0.041, 240),
+        (("--step-time", "500ms"), 0.42, 183),
+        (("--step-time", "100ms"), 0.5, 180.6),
+        (("--step-time", "10ms"), 5, 180.06),
         (("--step-time", "0.001ms"), OVERHEAD_CEILING, 180),
     ],
 )
@@ -48,9 +59,45 @@ def test_defaults_follow_the_step_time(round_figures, capsys, flags, overhead, r
 
 def test_output_says_where_the_defaults_come_from(round_figures, capsys):
     overhead, recovery = explanations(run_json(capsys, *COST, "--step-time", "10s"))
-    assert overhead.startswith("Default overhead: 0.4% for steps of 10 s") and "adds 40 ms" in overhead
-    assert overhead.endswith("Under DDP it adds 10 ms (--step-overhead 0.1%).")
+    assert overhead.startswith("Default overhead: 4.1% for a job with mirrors and steps of 10 s")
+    assert "added 50% to ResNet-50's step of 100 ms, and 41% to a Llama's step of 1 s" in overhead
+    assert overhead.endswith("a job needs no mirror: try --step-overhead 0.1%.")
     assert recovery.startswith("Default recovery time: 4 min, for an assumed setup of 3 min and 6.0 steps")
+
+
+@pytest.mark.parametrize(
+    ("step_time", "admission"),
+    [
+        ("10ms", "No shorter step was measured"),
+        ("500ms", "interpolated"),
+        ("2s", "No longer step was measured"),
+    ],
+)
+def test_output_says_how_the_overhead_follows_from_the_measured_jobs(
+    round_figures, capsys, step_time, admission
+):
+    overhead, _ = explanations(run_json(capsys, *COST, "--step-time", step_time))
+    assert admission in overhead
+
+
+@pytest.mark.parametrize(
+    ("flags", "verdict"),
+    [
+        (
+            ("--step-overhead", "38%"),
+            r"with an overhead of 38\.0%, it costs \$\d+k a year more .* pay below 0\.\d%\.",
+        ),
+        (("--step-overhead", "0%", "--spares", "8"), r".* It would cost more even at 0%\."),
+    ],
+)
+def test_output_says_when_live_migration_does_not_pay(capsys, flags, verdict):
+    assert re.fullmatch(
+        f"Live migration does not pay: {verdict}", run_json(capsys, *COST, *flags)["against"][0]
+    )
+
+
+def test_cheap_live_migration_is_not_said_not_to_pay(capsys):
+    assert "does not pay" not in str(run_json(capsys, *COST, "--step-overhead", "0.1%")["against"])
 
 
 @pytest.mark.parametrize(

@@ -58,6 +58,9 @@ def test_measurements_apply_unless_a_flag_is_given(tmp_path, capsys, flags, chan
     expected = {"overhead": 3.2, "recovery_h": 0.01, "mttf_h": 1.5 / 60 / 8} | changed
     assert {name: found["inputs"][name] for name in expected} == pytest.approx(expected)
     assert ("Ledger: an overhead of 320% on 8 GPUs." in found["assumptions"]) == ("overhead" not in changed)
+    assert any("only Keepstep's own time" in line for line in found["assumptions"]) == (
+        "overhead" not in changed
+    )
     assert not [sentence for sentence in found["assumptions"] if sentence.startswith("Default")]
 
 

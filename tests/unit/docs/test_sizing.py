@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 import pytest
 
-from benchmarks.support.break_even import break_even, cluster, smallest_paying_gpus
+from benchmarks import budgets
+from benchmarks.support.break_even import MAX_GPUS, break_even, cluster, smallest_paying_gpus
 from keepstep.cli.main import run
 from keepstep.sim.rates import CAUSES
 from keepstep.tools.cost.analysis import goodput, hours
-from keepstep.tools.cost.step_model import LOCAL_BYTES_PER_S, mirror_wait_s
 from keepstep.tools.cost.tables import format_break_even
 from keepstep.worker.mirror import sizing
 
@@ -66,30 +66,18 @@ def memory_rows():
 
 
 def wait_range(job, bytes_per_s):
-    waits_s = [
-        mirror_wait_s(
-            traffic_bytes=job.mirror.traffic_bytes,
-            barrier_bytes=barrier_bytes,
-            bytes_per_s=bytes_per_s,
-            step_s=job.step_s,
-        )
-        for barrier_bytes in (0, job.gradient_bytes)
-    ]
+    # The traffic can leave during the whole step, unless the gradients are final only at the barrier.
+    early_s = max(0, job.mirror.traffic_bytes / bytes_per_s - job.step_s)
+    waits_s = [early_s, max(early_s, job.gradient_bytes / bytes_per_s)]
     ends = [rounded(100 * wait_s / job.step_s) for wait_s in waits_s]
     return "–".join(dict.fromkeys(ends)) + "%"
 
 
 def overhead_rows():
     for job in JOBS:
-        remote = [wait_range(job, gbits * 1e9 / 8 / NODE_GPUS) for gbits in (400, 100, 25)]
-        yield (
-            job.model,
-            job.gpus,
-            f"{rounded(job.step_s)} s",
-            f"{rounded(100 * 15 * job.gradient_bytes / 2e12 / job.step_s)}%",
-            wait_range(job, LOCAL_BYTES_PER_S),
-            *(remote if job.gpus > NODE_GPUS else [""] * 3),
-        )
+        if job.gpus > NODE_GPUS:
+            waits = [wait_range(job, gbits * 1e9 / 8 / NODE_GPUS) for gbits in (400, 100, 25)]
+            yield (job.model, job.gpus, f"{rounded(job.step_s)} s", *waits)
 
 
 def break_even_rows():
@@ -149,3 +137,10 @@ def test_readme_has_the_sizes_from_which_protection_pays():
     sizes = {overhead: size.removesuffix(" GPUs") for overhead, size, _ in size_rows()}
     answer = f"**about {sizes['1%']} GPUs** if your overhead is 1%, and at {sizes['3%']} if it is 3%"
     assert answer in (DOCS.parent / "README.md").read_text(encoding="utf-8")
+
+
+def test_guide_is_right_that_no_measured_job_with_a_mirror_pays():
+    published = budgets.read_published()["gpu"]
+    pays = any(smallest_paying_gpus(published[f"{job}_added"]) for job in ("vision_mirrored", "mirrored"))
+    guide = (DOCS / "guides/cost-estimates.md").read_text(encoding="utf-8")
+    assert (f"pays at no size up to {MAX_GPUS:,} GPUs" in guide) == (not pays)
