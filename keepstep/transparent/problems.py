@@ -62,6 +62,7 @@ def list_reasons(reasons: Sequence[Problem | str], limit: int) -> str:
 
 def end_protection_after(error: Exception, session: Session) -> None:
     """Log an unexpected error in recording the script's state, and let the job train on without protection."""
+    session.check_device()
     session.log("".join(traceback.format_exception(error)))
     reason = _INTERNAL_ERROR.format(error=f"{type(error).__name__}: {error}")
     session.checks.disable(reason, session.machine.step_count)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import sys
-import traceback
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -94,7 +93,7 @@ class SnapshotCheckpointer:
                 self._module_count = len(sys.modules)
                 self.observer.note_modules(is_user_module)
         except Exception:  # a checkpoint can be resumed without the tensors' names
-            self._session.log(f"cannot inspect the script for checkpoints:\n{traceback.format_exc()}")
+            self._session.log_exception("cannot inspect the script for checkpoints:")
 
     def with_identity(self, record: CommitRecord) -> CommitRecord:
         """Return `record` with what the agents need to save it, unless a resumed script would stop again."""

@@ -120,7 +120,11 @@ class WaitWatcher:
                     )
                 self._log.fail_pending(RuntimeError("the other ranks have exited"))
             with errors.using(session.store):
-                self._check_waits()
+                try:
+                    self._check_waits()
+                except RuntimeError:
+                    session.check_device()  # a broken GPU is reported as the script's error
+                    raise
 
     def _check_waits(self) -> None:
         log, dispatcher = self._log, self._issuer.dispatcher

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-import traceback
 from collections.abc import Mapping
 from datetime import timedelta
 
@@ -138,7 +137,7 @@ class EarlyAbort:
         try:
             self._watch(ended)
         except Exception:  # without this thread, the waits would have no deadline
-            self._session.log(traceback.format_exc())
+            self._session.log_exception()
             self._session.terminate("Keepstep failed during a recovery", status=EXIT_PEER_LOST)
 
     def _watch(self, ended: threading.Event) -> None:

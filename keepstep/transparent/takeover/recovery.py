@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import threading
 import time
-import traceback
 from typing import NoReturn, Protocol
 
 import torch
@@ -122,7 +121,7 @@ class RecoveryThread:
             if self.early_abort.holds_script:
                 session.terminate("the other ranks have exited during a collective", status=EXIT_PEER_LOST)
         except Exception:  # without this thread, the job would wait forever
-            session.log(traceback.format_exc())
+            session.log_exception()
             session.terminate("Keepstep failed during a recovery", status=EXIT_PEER_LOST)
 
     def _execute(self, action: WorkerAction) -> None:

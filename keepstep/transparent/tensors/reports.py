@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import traceback
 import weakref
 import zlib
 from typing import TYPE_CHECKING, NamedTuple
@@ -120,7 +119,7 @@ class StateReports:
                 self._compare(layout, step)
         except Exception:
             self._failed = True
-            session.log(f"warning: replicas are no longer compared\n{traceback.format_exc()}")
+            session.log_exception("warning: replicas are no longer compared")
 
     def at_end(self) -> None:
         """Write the digest of the final state."""

@@ -12,6 +12,7 @@ import os
 import sys
 import threading
 import time
+import traceback
 from collections import deque
 from collections.abc import Callable
 from typing import Any, NoReturn, TypeVar
@@ -242,6 +243,14 @@ class Session:
     def log(self, text: str) -> None:
         """Write one line to this worker's log."""
         print_own(f"keepstep [{self.describe()}]: {text}")
+
+    def log_exception(self, heading: str = "") -> None:
+        """Log the traceback of an unexpected exception that the caller is handling. Exit instead if the GPU is broken.
+
+        A broken GPU fails every CUDA call of every thread, and is reported as the script's error.
+        """
+        self.check_device()
+        self.log(f"{heading}\n{traceback.format_exc()}".lstrip())
 
     # ---- unsupported scripts --------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ import sys
 import threading
 import traceback
 from types import TracebackType
-from typing import Any, NoReturn, TextIO
+from typing import NoReturn, TextIO
 
 from keepstep import clock
 from keepstep.core.actions import RefuseRetry
@@ -24,7 +24,12 @@ from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import mode, script_runner
 from keepstep.worker.process.cuda_graphs import may_hold_communicators
 from keepstep.worker.process.errors import error_classifier
-from keepstep.worker.process.errors.error_origin import at_script_line, is_internal
+from keepstep.worker.process.errors.error_origin import (
+    at_script_line,
+    is_internal,
+    main_thread_exception,
+    move_to_script,
+)
 from keepstep.worker.process.errors.storage_errors import storage_error
 from keepstep.worker.process.exit_status import install_status_writer
 from keepstep.worker.process.output import print_own
@@ -53,8 +58,7 @@ def _register_stacks() -> TextIO | None:
 
 def _pending_exception() -> str:
     """Describe the exception that the main thread is handling, as in a `finally` block. Each line starts with "| "."""
-    handled: Any = sys._current_exceptions().get(threading.main_thread().ident or 0)
-    error = handled[1] if isinstance(handled, tuple) else handled  # a tuple before Python 3.12
+    error = main_thread_exception()
     lines = [] if error is None else "".join(traceback.format_exception(error)).splitlines()
     return "".join(f"| {line}\n" for line in lines)
 
@@ -181,18 +185,25 @@ class ExitHooks:
         if not clock.wait(self._retry_refused.wait, limit_s):
             session.log(f"the step is not retried: the controller has not answered in {limit_s:.0f} s")
 
-    def _hardware_cause(self, error: BaseException) -> BaseException | None:
+    def _device_error(self) -> Exception | None:
         fabric = self._session.fabric
         # A forked child cannot use CUDA.
-        if isinstance(fabric, NcclFabric) and os.getpid() == self._pid:
-            return error_classifier.hardware_cause(error, fabric.device_error())
-        return error_classifier.hardware_cause(error)
+        if not isinstance(fabric, NcclFabric) or os.getpid() != self._pid:
+            return None
+        if (error := fabric.device_error()) is not None:
+            move_to_script(error)
+        return error
+
+    def _hardware_cause(self, error: BaseException) -> BaseException | None:
+        return error_classifier.hardware_cause(error, self._device_error())
 
     def _report_failure(self, error: BaseException, hardware_cause: BaseException | None) -> None:
         """Report the exception that ends the script, or exit if a replacement can take over."""
         session = self._session
         hardware = hardware_cause is not None
-        internal = not hardware and not session.groups.failed and is_internal(error)
+        # After a device-side assert of the script, a CUDA call of Keepstep may be the first to raise.
+        has_other_cause = hardware or session.groups.failed or self._device_error() is not None
+        internal = not has_other_cause and is_internal(error)
         if internal and not isinstance(error, ProtectionError):
             session.log(INTERNAL)
         sys.stderr.flush()
@@ -222,6 +233,7 @@ class ExitHooks:
     def device_failed(self, error: Exception) -> NoReturn:
         """Exit from any thread, because this process can no longer use its GPU."""
         session = self._session
+        move_to_script(error)
         reason = "the GPU is unusable: " + str(error).partition("\n")[0]
         if session.groups.aborted and error_classifier.AFTER_ABORT_TEXT.search(reason):
             session.terminate(f"{reason} (after a failed collective)", status=EXIT_PEER_LOST)

@@ -100,12 +100,16 @@ class DeviceWatcher:
             self._changed.notify()
 
     def _run(self) -> None:
-        select_gpu(self._fabric.device)
-        # The training stream may be busy with kernels that the result's copy must not wait for.
-        with torch.cuda.stream(side_stream()):
-            while self._await_work():
-                if not self._poll():
-                    time.sleep(poll_interval_s(self._busy_since_s))
+        try:
+            select_gpu(self._fabric.device)
+            # The training stream may be busy with kernels that the result's copy must not wait for.
+            with torch.cuda.stream(side_stream()):
+                while self._await_work():
+                    if not self._poll():
+                        time.sleep(poll_interval_s(self._busy_since_s))
+        except RuntimeError:
+            self._fabric.check_device()  # a broken GPU is reported as the script's error
+            raise
 
     def _await_work(self) -> bool:
         with self._changed:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import threading
-import traceback
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -165,7 +164,7 @@ class Dispatcher:
                         raise
                     self._end_unlaunched(entries, error)
         except Exception:  # the peers would wait forever
-            self.link.session.log(traceback.format_exc())
+            self.link.session.log_exception()
             self.link.session.terminate("a collective could not be replayed", status=EXIT_PEER_LOST)
 
     def _next(self, queue: _Queue) -> list[LoggedCollective]:

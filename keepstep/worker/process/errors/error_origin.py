@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 import traceback
 from types import FrameType, ModuleType, TracebackType
+from typing import Any
 
 import torch
 
 from keepstep.core.failure_reports import GROUP_SETUP_FAILED
 from keepstep.system.code_origin import CodeOrigin, origin_of
+from keepstep.worker.process import script_runner
 
 # These forward a call for the script, so their exceptions would also be raised without Keepstep. So does every
 # wrapper of a library function, which by convention holds that function in a variable of this name.
@@ -61,6 +64,39 @@ def at_script_line(text: str, trace: TracebackType | None = None) -> str:
         if not _is_keepstep(frame) and not _is_dependency(frame):
             return f"{frame.f_code.co_filename}:{line}: {text}"
     return text
+
+
+def main_thread_exception() -> BaseException | None:
+    """Return the exception that the main thread is handling, as in a `finally` block. Any thread may call it."""
+    handled: Any = sys._current_exceptions().get(threading.main_thread().ident or 0)
+    error: BaseException | None = handled[1] if isinstance(handled, tuple) else handled  # a tuple before 3.12
+    return error
+
+
+def move_to_script(error: Exception) -> None:
+    """Give a GPU's persistent error the script's position as its traceback. Any thread may call it.
+
+    Every CUDA call of every thread raises such an error, so the call that has met it first says nothing about
+    its cause. The position is that of the main thread, or of the exception that has ended the script.
+    """
+    innermost = sys._current_frames().get(threading.main_thread().ident or 0)
+    entries = _script_entries([] if innermost is None else list(traceback.walk_stack(innermost))[::-1])
+    if not entries and (ending := main_thread_exception()) is not None:
+        entries = _script_entries(list(traceback.walk_tb(ending.__traceback__)))
+    trace = None
+    for frame, line in reversed(entries):
+        trace = TracebackType(trace, frame, -1, line or 0)  # without an instruction, the line is used
+    error.__traceback__ = trace
+    error.__context__ = None
+    error.__cause__ = None
+
+
+def _script_entries(entries: list[tuple[FrameType, int]]) -> list[tuple[FrameType, int]]:
+    """Return the frames from the script's outermost one to its innermost, without Keepstep's."""
+    launcher = [index for index, (frame, _) in enumerate(entries) if _module(frame) == script_runner.__name__]
+    entries = [entry for entry in entries[max(launcher, default=-1) + 1 :] if not _is_keepstep(entry[0])]
+    own = [index for index, (frame, _) in enumerate(entries) if not _is_dependency(frame)]
+    return entries[own[0] : own[-1] + 1] if own else []
 
 
 def is_internal(error: BaseException) -> bool:

@@ -7,7 +7,6 @@ import functools
 import itertools
 import json
 import time
-import traceback
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
@@ -263,7 +262,7 @@ def reporting_own_errors(session: Session) -> Iterator[None]:
     except Exception as error:
         if not (isinstance(error, RuntimeError) or is_internal(error)):
             raise
-        session.log(traceback.format_exc())
+        session.log_exception()
         raise ProtectionError(f"{RESTORE_CRASHED}: {type(error).__name__}: {error}") from error
 
 

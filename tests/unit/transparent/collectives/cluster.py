@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import traceback
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import timedelta
@@ -44,6 +45,8 @@ class Rank:
             device_type="cpu",
             retired_stores=[],
             log=print,
+            log_exception=traceback.print_exc,
+            check_device=lambda: None,
             subscribe=lambda kind, handler: None,
             checks=SimpleNamespace(failed=lambda *report: None),
             machine=SimpleNamespace(step_count=0),

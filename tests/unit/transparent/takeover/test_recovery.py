@@ -116,7 +116,7 @@ class Session:
         self.directory = SimpleNamespace(
             has_mirrors=False, mirror_node=lambda _: "", mirror_owner=lambda rank: rank
         )
-        for name in ("groups", "link", "identity", "mirrors", "log"):
+        for name in ("groups", "link", "identity", "mirrors", "log", "log_exception"):
             setattr(self, name, mock.Mock())
 
     @property

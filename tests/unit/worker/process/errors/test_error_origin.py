@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 import keepstep
 from keepstep.transparent.collectives import graph_issuer, issuer
 from keepstep.transparent.journal import interception
-from keepstep.worker.process.errors.error_origin import at_script_line, is_internal
+from keepstep.worker.process.errors.error_origin import at_script_line, is_internal, move_to_script
 
 IMPORTS = "import json, torch; from keepstep.model_aware import passthrough as plain; from keepstep.worker.process import devices; from keepstep.worker.session import checks\n"
 
@@ -73,3 +74,22 @@ def test_wrapper_of_a_library_function_is_blamed_for_a_missing_internal(expressi
 def test_a_message_has_no_location_if_no_frame_is_the_scripts() -> None:
     with ThreadPoolExecutor() as pool:
         assert pool.submit(at_script_line, "why").result() == "why"
+
+
+def test_error_of_another_thread_moves_to_the_line_at_which_the_script_waits() -> None:
+    def watch() -> Exception:
+        error = raised_by("1 / 0", "/watcher.py")
+        error.__context__ = raised_by("1 / 0", "/watcher.py")
+        move_to_script(error)
+        return error
+
+    with ThreadPoolExecutor(1) as pool:
+        names = {"pool": pool, "watch": watch}
+        exec(compile("\n\nerror = pool.submit(watch).result()", "/project/train.py", "exec"), names)
+
+    *_, position, message = traceback.format_exception(names["error"])
+    assert (position.strip(), message.partition(":")[0]) == (
+        'File "/project/train.py", line 3, in <module>',
+        "ZeroDivisionError",
+    )
+    assert "watcher.py" not in "".join(traceback.format_exception(names["error"]))
