@@ -76,10 +76,12 @@ class StepRecorder:
     Attributes:
         has_graphed_backward: A CUDA graph holds a backward pass. Its replays call no `backward()`, so the calls of
             two attempts may belong to different batches.
+        ended: The values of the segment that `end_segment` has just ended. They are empty if it has none.
     """
 
     def __init__(self) -> None:
         self.has_graphed_backward = False
+        self.ended = StepValues()
         self._session: Session | None = None
         self._attempt: _Attempt | None = None
         self._trainer = (0, 0)  # the process and the thread
@@ -95,13 +97,7 @@ class StepRecorder:
         """Start recording. The last commit point must have waited for the GPU, so that no slot is still written."""
         self._session = session
         with self._tolerating_errors():
-            self.discard()
-            self._trainer = (os.getpid(), threading.get_ident())
-            self._slot_bytes[:] = _EMPTY_SLOTS
-            values = StepValues(loss_scale=max(self._recent_loss, self._min_loss_scale))
-            attempt = self._attempt = _Attempt(
-                lineage=session.machine.lineage.digest, values=values, is_repeated=is_repeated
-            )
+            attempt = self._begin(session.machine.lineage.digest, is_repeated=is_repeated)
             assert session.rank is not None
             if is_repeated and (
                 data := session.link.fetch(
@@ -113,8 +109,21 @@ class StepRecorder:
                 attempt.is_sealed = True
                 session.segment.write_step_values(attempt.lineage, data)
 
+    def begin_drilled_segment(self) -> None:
+        """Like `begin_segment`, but in a drill, which has no successor. The values are only kept for `ended`."""
+        self._begin("", is_repeated=False).is_sealed = True
+
+    def _begin(self, lineage: str, *, is_repeated: bool) -> _Attempt:
+        self.discard()
+        self._trainer = (os.getpid(), threading.get_ident())
+        self._slot_bytes[:] = _EMPTY_SLOTS
+        values = StepValues(loss_scale=max(self._recent_loss, self._min_loss_scale))
+        self._attempt = _Attempt(lineage=lineage, values=values, is_repeated=is_repeated)
+        return self._attempt
+
     def discard(self) -> None:
         """Neither record nor compare the rest of this segment."""
+        self.ended = StepValues()
         if self._attempt is not None:
             self._attempt.is_sealed = True
         self._attempt = None
@@ -185,6 +194,8 @@ class StepRecorder:
         self.publish()
         with self._tolerating_errors():
             values = self._arrived(attempt)
+            if not has_samples:
+                self.ended = values
             self._follow_loss_scale([loss for _, loss in values.losses if math.isfinite(loss)])
             if attempt.is_repeated and has_samples:
                 self._comparison = StepComparison(has_new_samples=True)
@@ -245,9 +256,7 @@ class StepRecorder:
             self.discard()  # after a gap, values would be paired with the wrong ones
             if self._session is not None and not self._has_warned:
                 self._has_warned = True
-                self._session.log(
-                    f"this step cannot be compared with a repetition:\n{traceback.format_exc()}"
-                )
+                self._session.log_exception("this step cannot be compared with a repetition:")
 
 
 def _call_site() -> int:

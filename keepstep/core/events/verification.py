@@ -216,6 +216,7 @@ class InputsCompared(ResentEvent):
 #: How a drill can end:
 #: - "passed": the rank was restored, and its steps were repeated bit for bit.
 #: - "unrepeatable": it was restored exactly, but the steps gave other results.
+#: - "floats_differ": the same, but kernels that are not deterministic could explain all that differs.
 #: - "failed": it was restored, but its state differs.
 #: - "unrestorable": no replacement could restore it.
 #: - "crashed": the drill's process or script failed, which another attempt might not.
@@ -228,6 +229,7 @@ class InputsCompared(ResentEvent):
 DrillOutcome = Literal[
     "passed",
     "unrepeatable",
+    "floats_differ",
     "failed",
     "unrestorable",
     "crashed",

@@ -3,8 +3,8 @@
 A drill begins with a note that says how much memory it can use. Its key is the drill's purpose: `CHECK`, `CACHES`, or
 the kind of long step segment to repeat. Three offers follow. `NEEDS` says
 how much memory the rank uses. `START` holds the tensors right after an update, or the rank's mirror if it has no
-replica. `SEGMENTS` holds the drill's plan, the snapshots, and the collectives of the next segments. What the plan's
-scope does not need is left out.
+replica. `SEGMENTS` holds the drill's plan, the snapshots, and the collectives, batches and losses of the next
+segments. What the plan's scope does not need is left out.
 """
 
 from __future__ import annotations
@@ -18,12 +18,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from keepstep.core.drill_budget import DrillPlan, DrillScope, mebibytes
+from keepstep.core.repeated_step import StepValues
 from keepstep.errors import KeepstepError
 from keepstep.transparent.drill import room
 from keepstep.transparent.drill.outcome import log
 from keepstep.transparent.drill.recording import DrilledCollective
 from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.wire import codec
+from keepstep.wire.memory.step_values import pack_step_values, unpack_step_values
 from keepstep.wire.messages import Welcome
 from keepstep.worker.transfer import (
     TensorSpec,
@@ -55,7 +57,7 @@ class NoCaseError(KeepstepError):
 class Case:
     """The rank's records at two commit points, its tensors after the first, and the collectives in between.
 
-    Unless the plan repeats steps, both records are of the same commit point.
+    `values` has the batches and losses of each segment. Unless the plan repeats steps, both records are of the same commit point.
     """
 
     plan: DrillPlan
@@ -65,6 +67,7 @@ class Case:
     manifest: TransferManifest
     tensors: list[memoryview]
     calls: list[DrilledCollective]
+    values: list[StepValues]
 
 
 def pack_segments(
@@ -73,6 +76,7 @@ def pack_segments(
     welcome: Welcome,
     records: Sequence[memoryview],
     calls: Sequence[DrilledCollective],
+    values: Sequence[StepValues],
 ) -> tuple[TransferManifest, list[memoryview]]:
     """Return the `SEGMENTS` offer for the two encoded `records`, the first of which is of commit point `step`."""
     distinct = {id(output): output for call in calls for output in call.outputs}
@@ -82,7 +86,13 @@ def pack_segments(
         for call in calls
     ]
     index = json.dumps(
-        {"scope": plan.scope, "reason": plan.reason, "kinds": plan.segment_kinds, "calls": rows}
+        {
+            "scope": plan.scope,
+            "reason": plan.reason,
+            "kinds": plan.segment_kinds,
+            "calls": rows,
+            "values": [pack_step_values(segment).hex() for segment in values],
+        }
     ).encode()
     # The server takes the address of writable buffers only.
     buffers = [memoryview(bytearray(part)) for part in (index, codec.encode(welcome))]
@@ -140,6 +150,7 @@ def download(
         manifest=manifest,
         tensors=tensors,
         calls=calls,
+        values=[unpack_step_values(bytes.fromhex(segment)) for segment in contents["values"]],
     )
 
 

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from keepstep.core.repeated_step import GRADIENT_LIMIT
 from keepstep.transparent.snapshot import Difference, Image, compare
 from keepstep.transparent.snapshot.images.comparison import Pair, alike, difference_at, pairs
 from keepstep.transparent.snapshot.images.fields import (
@@ -43,6 +44,11 @@ from keepstep.worker.tensors.tensors import dtype_named
 
 #: The `Difference.kind` of other values in a tensor or an array.
 VALUES = "values"
+#: The same for floating-point values, unless they are known to differ by more than rounding could explain.
+FLOATS = "floats"
+#: The kinds of all differences in tensors and arrays.
+TENSOR_KINDS = (VALUES, FLOATS, "array")
+_MIN_MEASURED_ITEMS = 16  # a few values may all be near zero, where rounding is large in relation to them
 _OTHER_VALUES = ("<some values>", "<other values>")
 _OWN_BYTES = ("bytes", "empty", "slot", "scratch")  # descriptions of the storages that no optimizer holds
 
@@ -215,24 +221,30 @@ def observable_differences(
     a, b = _Snapshot(left, records[0]), _Snapshot(right, records[1])
     found: list[Difference] = []
     partners: dict[tuple[bool, int], int] = {}
+    float_arrays: set[str] = set()
     for pair in pairs(a.image, b.image):  # it continues with the rewritten nodes
         ours, theirs = a.table[pair.left], b.table[pair.right]
         if not alike(ours, theirs):
             continue
         if tensors is not None and not _same_values(a, b, pair):
-            found.append(dataclasses.replace(difference_at(a.image, pair, None, *_OTHER_VALUES), kind=VALUES))
+            kind = FLOATS if _may_be_rounding(a, b, pair) else VALUES
+            found.append(dataclasses.replace(difference_at(a.image, pair, None, *_OTHER_VALUES), kind=kind))
+        elif ours.kind == "array" and _may_be_rounding(a, b, pair):
+            float_arrays.add(difference_at(a.image, pair, None, None, None).path)
         if ours.kind == "storage" and (
             partners.setdefault((True, pair.left), pair.right) != pair.right
             or partners.setdefault((False, pair.right), pair.left) != pair.left
         ):
             found.append(difference_at(a.image, pair, None, "<shared memory>", "<memory shared otherwise>"))
         _normalize(a, b, pair, with_storages=tensors is not None)
-    found += compare(a.image, b.image)
+    for difference in compare(a.image, b.image):  # it compares the arrays that the images hold themselves
+        is_floats = difference.kind in ("array", "pool") and difference.path in float_arrays
+        found.append(dataclasses.replace(difference, kind=FLOATS) if is_floats else difference)
     if records[0] is not None and records[1] is not None:
         names = chain(
             _optimizer_differences(a, b, records[0], records[1]), pages.digest_differences(*records)
         )
-        found += [Difference(name, VALUES, *_OTHER_VALUES, ()) for name in names]
+        found += [Difference(name, FLOATS, *_OTHER_VALUES, ()) for name in names]
     return found
 
 
@@ -296,6 +308,38 @@ def _same_values(a: _Snapshot, b: _Snapshot, pair: Pair) -> bool:
     if ours.kind == "storage" and pair.parent and a.table[pair.parent.left].kind not in ("tensor", "array"):
         return _same_bytes(a.row(ours.meta), b.row(theirs.meta), None)
     return True
+
+
+def _may_be_rounding(a: _Snapshot, b: _Snapshot, pair: Pair) -> bool:
+    """Return whether the pair is of floating-point tensors or arrays, whose values are not known to be far apart."""
+    if pair.left not in a.original or pair.right not in b.original:
+        return False
+    ours, theirs = a.original[pair.left], b.original[pair.right]
+    if ours.kind == "array":
+        child = ArrayChildren.of(ours).dtype
+        dtype = a.original[child[0]] if type(child) is list else None
+        is_float = dtype is not None and dtype.kind == "value" and loads(dtype.meta).kind in "fc"
+        return is_float and ArrayMeta.of(ours).shape == ArrayMeta.of(theirs).shape
+    if ours.kind != "tensor":
+        return False
+    geometry = TensorMeta.of(ours).geometry
+    item_type = dtype_named(geometry.dtype)
+    if not item_type.is_floating_point or item_type.itemsize == 1:  # PyTorch cannot convert all of the latter
+        return item_type.is_floating_point or item_type.is_complex
+    view = _View.of_tensor(geometry.dtype, geometry.shape, geometry.strides, geometry.offset).normalized()
+    values = []
+    for side, node in ((a, ours), (b, theirs)):
+        storage = side.storage_of(node)
+        row = side.row(storage)
+        # An optimizer may hold the gradient of a parameter that has no effect, which consists of rounding errors.
+        is_own = row is not None and StorageMeta(storage).form in _OWN_BYTES
+        if row is None or not is_own or row.content is None or view.end > row.size_bytes:
+            return True
+        items = _bytes_of(row).as_strided(*view).flatten().clone().view(item_type)
+        values.append(items.double().nan_to_num(0.0, 0.0, 0.0))
+    left, right = values
+    is_far = (left - right).norm() > GRADIENT_LIMIT * max(left.norm(), right.norm())
+    return not (is_far and len(left) >= _MIN_MEASURED_ITEMS)
 
 
 def _same_tensor_values(a: _Snapshot, ours: HeapNode, b: _Snapshot, theirs: HeapNode) -> bool:

@@ -20,12 +20,13 @@ from torch.optim import Optimizer
 
 from keepstep.core.drill_budget import DrillScope
 from keepstep.core.events.verification import DrillOutcome
+from keepstep.core.repeated_step import StepComparison, compare_attempts
 from keepstep.errors import KeepstepError
-from keepstep.transparent import recapture, sandbox
+from keepstep.transparent import backward_loss, recapture, sandbox, step_values
 from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.drill import case, mirror_copy, verdict
-from keepstep.transparent.drill.observable import VALUES, observable_differences
+from keepstep.transparent.drill.observable import TENSOR_KINDS, observable_differences
 from keepstep.transparent.drill.outcome import DrillReport, Reporter, causes, lacks_resources, log, of_error
 from keepstep.transparent.drill.prediction import SEGMENT_COUNT
 from keepstep.transparent.drill.recording import Player
@@ -48,15 +49,20 @@ from keepstep.worker.backup.buffers import BufferClient
 from keepstep.worker.mirror.rebuild import RebuildError
 from keepstep.worker.process.connections.agent_client import AgentClient, Identity
 from keepstep.worker.process.connections.peer_client import PeerDirectory
+from keepstep.worker.process.devices import has_current_context
 from keepstep.worker.process.errors.storage_errors import storage_error
 from keepstep.worker.session.startup.joining import configure_nccl
 from keepstep.worker.transfer import StateServer, TransferError
 
 MAX_LOGGED = 200
 _DIRECTORY_EVENTS = frozenset({"os.listdir", "os.scandir", "os.remove", "os.rename", "os.rmdir"})
-NOT_IN_SNAPSHOT = (
-    "The cause is either state that no snapshot holds, such as a native library's or a clock, or a kernel that is "
-    "not deterministic (see torch.use_deterministic_algorithms). A drill cannot tell which"
+MISSING_STATE = (
+    "That points to state that no snapshot holds, such as a native library's or a clock, "
+    "although a kernel that is not deterministic can also cause it"
+)
+KERNELS_OR_STATE = (
+    "Kernels that are not deterministic can explain that, but so can state that no snapshot holds. "
+    "With torch.use_deterministic_algorithms(True), a drill can tell"
 )
 
 
@@ -104,6 +110,7 @@ class DrillRunner(StateSource):
         self._in_script = self._met_later_files = False
         self._not_restored: list[Difference] = []
         self._other_inputs: list[str] = []
+        self._step_comparisons: list[StepComparison] = []
         self._step = self.record.state.step
         log(f"rank {rank} has served commit point {self._step}")
         directory = PeerDirectory(identity, None if self._tls is None else self._tls.client())
@@ -172,8 +179,9 @@ class DrillRunner(StateSource):
             if is_last:
                 collect_before_comparison()
             captured = self._script.capture(point, self._step)
-            if is_last:
-                with self.handling_errors(as_replacement=False):
+            with self.handling_errors(as_replacement=False):
+                self._compare_step(point.optimizer)
+                if is_last:
                     self._player.check_exhausted()
                     self._compare(captured.state)
             self._script.tensors.before_update(point.optimizer)
@@ -186,6 +194,7 @@ class DrillRunner(StateSource):
             return
         with self.handling_errors():
             self._script.tensors.after_update(optimizer)
+            step_values.recorder.begin_drilled_segment()
 
     def script_ended(self, *, succeeded: bool) -> None:
         """The script must not end before the comparison."""
@@ -248,6 +257,8 @@ class DrillRunner(StateSource):
             if self._not_restored:  # only steps could show whether that matters
                 detail += f". Right after the restore, it differs in {verdict.listed(self._not_restored)}"
             self._finish("restored", detail)
+        backward_loss.recorder.is_recording = True
+        step_values.recorder.begin_drilled_segment()
 
     def mark_inexact(self, reason: str) -> NoReturn:
         self._finish("failed", reason)
@@ -267,6 +278,14 @@ class DrillRunner(StateSource):
             server.offer(case.START, self._case.manifest, self._case.tensors)
             self._script.tensors.restore.receive_from([server.address], case.START)
 
+    def _compare_step(self, optimizer: Optimizer) -> None:
+        """Compare the batches and losses of the segment that has ended. Its capture must have waited for the GPU."""
+        step_values.recorder.end_segment(optimizer)
+        theirs = self._case.values[self._step - self.record.state.step - 1]
+        comparison = compare_attempts(theirs, step_values.recorder.ended) or StepComparison()
+        log(f"step {self._step}: {comparison}")
+        self._step_comparisons.append(comparison)
+
     def _compare(self, ours: CommitState) -> NoReturn:
         log("the steps are repeated")
         theirs = self._case.last.state
@@ -282,8 +301,12 @@ class DrillRunner(StateSource):
             (mattering if is_real else harmless).append(difference)
         _log_differences("differs", mattering)
         _log_differences("may differ", harmless)
-        if self._player.other_inputs or any(difference.kind in (VALUES, "array") for difference in mattering):
-            self._diverged(f"it differs from the rank in {verdict.listed(mattering)}" if mattering else "")
+        if self._player.other_inputs or any(difference.kind in TENSOR_KINDS for difference in mattering):
+            how = f"it differs from the rank in {verdict.listed(mattering)}" if mattering else ""
+            evidence = verdict.why_not_kernels(
+                mattering, self._step_comparisons, has_other_inputs=bool(self._player.other_inputs)
+            )
+            self._diverged("; ".join(filter(None, [how, evidence])), only_floats=evidence is None)
         if mattering:
             self._finish(
                 "failed",
@@ -308,8 +331,8 @@ class DrillRunner(StateSource):
             self._finish("unrestorable", how)
         self._diverged(how)
 
-    def _diverged(self, how: str) -> NoReturn:
-        """Report that the steps gave other results than on the rank."""
+    def _diverged(self, how: str, *, only_floats: bool = False) -> NoReturn:
+        """Report that the steps gave other results than on the rank. With `only_floats`, kernels may be the cause."""
         assert self._player is not None
         op = self._player.other_inputs
         how = ", and ".join(filter(None, [op and f"it computed other inputs for {op}", how]))
@@ -318,21 +341,22 @@ class DrillRunner(StateSource):
             self._finish(
                 "failed", f"right after the restore, it differs from the rank in {wrong}; then {how}"
             )
-        self._finish("unrepeatable", f"{how}. {NOT_IN_SNAPSHOT}")
+        if only_floats:
+            self._finish("floats_differ", f"{how}. {KERNELS_OR_STATE}")
+        self._finish("unrepeatable", f"{how}. {MISSING_STATE}")
 
     def _finish(self, result: DrillOutcome, detail: str) -> NoReturn:
         if self._cache_steps_left is not None:
             result = "cached"  # a step without the rank's tensors may fail, which says nothing about the rank
-        if self._other_inputs and result in ("failed", "unrepeatable"):
+        if self._other_inputs and result in ("failed", "unrepeatable", "floats_differ"):
             result, detail = "skipped", self._other_inputs[0]
         # Unlike a replacement, a drill repeats steps long after the rank, which has gone on changing its files.
         if self._player is not None and sandbox.read_after_change(self._began_ns):
             self._met_later_files = True
-        if (
-            self._met_later_files
-            and result in ("failed", "unrepeatable", "crashed", "storage_failed")
-            and not self._not_restored
-        ):
+        may_be_files = result in ("failed", "unrepeatable", "crashed", "storage_failed")
+        # A GPU's default kernels seldom repeat, so such a drill would be tried again for as long as the job runs.
+        may_be_files |= result == "floats_differ" and not has_current_context()
+        if self._met_later_files and may_be_files and not self._not_restored:
             result, detail = (
                 "skipped",
                 f"its steps use files that the rank may have changed since ({detail.split('. ')[0]})",

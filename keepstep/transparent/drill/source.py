@@ -5,9 +5,7 @@ from __future__ import annotations
 import hashlib
 import mmap
 import os
-import sys
 import threading
-import traceback
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -16,8 +14,10 @@ from keepstep.core import drill_budget
 from keepstep.core.drill_budget import DrillPlan, DrillScope, mebibytes
 from keepstep.core.events import DrillStallCharged
 from keepstep.core.long_segments import SegmentHistory, are_alike, least_duration_s
+from keepstep.core.repeated_step import StepValues
+from keepstep.transparent import step_values
 from keepstep.transparent.capture import ScriptState
-from keepstep.transparent.drill import case, constants, mirror_copy, room
+from keepstep.transparent.drill import case, constants, mirror_copy, room, verdict
 from keepstep.transparent.drill.prediction import SEGMENT_COUNT, RecentSteps, ResultSampler
 from keepstep.transparent.drill.recording import CollectiveRecorder, DrilledCollective
 from keepstep.transparent.drill.segment_timer import SegmentTimer
@@ -64,8 +64,7 @@ def traits_of(rank: int, script: ScriptState) -> tuple[str, ...]:
             )
     parameters = {} if layout is None else layout.parameters
     shapes = (f"{name}/{tensor.dtype}/{tuple(tensor.shape)}" for name, tensor in parameters.items())
-    counters = getattr(sys.modules.get("torch._dynamo.utils"), "counters", {})
-    has_compiled = counters.get("stats", {}).get("unique_graphs")
+    has_compiled = verdict.has_compiled()
     devices = {str(tensor.device) for tensor in parameters.values() if has_compiled and tensor.is_cuda}
     return role, _digest(sorted(built)), _digest(shapes), *sorted(devices)
 
@@ -112,6 +111,7 @@ class _TappedSteps:
         last_step: The commit point at which they end.
         awaited_kind: The kind of long segment for which the recording goes on, until it has one.
         segment_kinds: Those of the long segments so far.
+        values: The batches and losses of each segment so far.
     """
 
     drill: _Drill
@@ -122,6 +122,7 @@ class _TappedSteps:
     last_step: int
     awaited_kind: int | None = None
     segment_kinds: set[int] = field(default_factory=set)
+    values: list[StepValues] = field(default_factory=list)
 
     def is_compared_at(self, step: int) -> bool:
         """Return whether the drill will compare its own snapshot with that of commit point `step`."""
@@ -351,7 +352,7 @@ class DrillSource:
         else:
             if plan.scope is DrillScope.WARM_UP:
                 self._offer(server, case.START, case.pack_no_tensors(step))
-            self._start_packing(server, plan, record, record, [])
+            self._start_packing(server, plan, record, record)
 
     def _serve_tensors(
         self, server: StateServer, drill: _Drill, record: CommitRecord, *, covered: bool
@@ -435,6 +436,7 @@ class DrillSource:
 
     def _continue_tapping(self, server: StateServer, tapped: _TappedSteps) -> None:
         record, first, tap = self._record, tapped.first, tapped.tap
+        tapped.values.append(step_values.recorder.ended)
         rejection = self._why_unusable(tapped)
         if rejection is None and record is not None and self._goes_on(tapped, record.state.step):
             if isinstance(tap, CollectiveRecorder) and tapped.awaited_kind is not None:
@@ -447,7 +449,7 @@ class DrillSource:
             tap.abandon(rejection)
             self._offer(server, case.SEGMENTS, case.pack_refusal(first.state.step, rejection))
         elif (failure := tap.why_unusable()) is not None:
-            self._start_packing(server, self._fall_back(DrillScope.RESTORE, failure), first, first, [])
+            self._start_packing(server, self._fall_back(DrillScope.RESTORE, failure), first, first)
         elif tapped.awaited_kind is not None:
             self._misses += 1
             tap.abandon(case.MISSED)
@@ -456,7 +458,7 @@ class DrillSource:
             assert record is not None
             self._overrun = None
             plan = DrillPlan(DrillScope.STEPS, segment_kinds=tuple(sorted(tapped.segment_kinds)))
-            self._start_packing(server, plan, first, record, tap.calls)
+            self._start_packing(server, plan, first, record, tap.calls, tapped.values)
 
     def _goes_on(self, tapped: _TappedSteps, step: int) -> bool:
         """Return whether to tap another segment. The wait for a long one leaves half of each limit to that one."""
@@ -493,13 +495,14 @@ class DrillSource:
         plan: DrillPlan,
         first: CommitRecord,
         last: CommitRecord,
-        calls: Sequence[DrilledCollective],
+        calls: Sequence[DrilledCollective] = (),
+        values: Sequence[StepValues] = (),
     ) -> None:
         """Offer `SEGMENTS` from another thread. Records do not change, and a route may hold gigabytes."""
 
         def pack() -> None:
             try:
-                self._offer(server, case.SEGMENTS, self._pack(plan, first, last, calls))
+                self._offer(server, case.SEGMENTS, self._pack(plan, first, last, calls, values))
             except Exception as error:
                 reason = f"its snapshots cannot be served: {error!r}"
                 self._offer(server, case.SEGMENTS, case.pack_refusal(first.state.step, reason))
@@ -509,7 +512,12 @@ class DrillSource:
         self._packer.start()
 
     def _pack(
-        self, plan: DrillPlan, first: CommitRecord, last: CommitRecord, calls: Sequence[DrilledCollective]
+        self,
+        plan: DrillPlan,
+        first: CommitRecord,
+        last: CommitRecord,
+        calls: Sequence[DrilledCollective],
+        values: Sequence[StepValues],
     ) -> tuple[TransferManifest, list[memoryview]]:
         identity, step = self._session.identity, first.state.step
         records = (first, CommitRecord(last.state, WarmupRoute()))  # only the first is restored
@@ -517,7 +525,9 @@ class DrillSource:
         size_bytes = sum(len(chunk.data) for chunks in encoded for chunk in chunks)
         if why := room.why_no_room(size_bytes, "a copy of its snapshots", "its node"):
             return case.pack_refusal(step, why)
-        return case.pack_segments(step, plan, self._session.link.welcome, list(map(_joined, encoded)), calls)
+        return case.pack_segments(
+            step, plan, self._session.link.welcome, list(map(_joined, encoded)), calls, values
+        )
 
     def _offer(self, server: StateServer, key: str, offer: tuple[TransferManifest, list[memoryview]]) -> None:
         """Make an offer that lasts while the rank trains."""
@@ -549,7 +559,7 @@ class DrillSource:
         server.withdraw(case.SEGMENTS)
 
     def _give_up(self) -> None:
-        self._session.log(f"cannot serve a drill:\n{traceback.format_exc()}")
+        self._session.log_exception("cannot serve a drill:")
         self.close()
 
     def close(self) -> None:

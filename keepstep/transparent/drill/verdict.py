@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
 
 import torch
 
+from keepstep.core.repeated_step import SAME_DATA_LIMIT, StepComparison, differs_clearly
 from keepstep.transparent.census.exemptions import NAMES
-from keepstep.transparent.drill.observable import VALUES
+from keepstep.transparent.drill.observable import FLOATS, TENSOR_KINDS
 from keepstep.transparent.process import clocks
 from keepstep.transparent.snapshot import Difference
 from keepstep.transparent.snapshot.images.comparison import SHARED_OBJECT
@@ -121,7 +123,7 @@ def matters(
     if _PROGRESS_BAR.search(holder) or holder.startswith(_FLOAT_TYPES):
         return False
     is_plain = difference.kind in ("block", "box", "history", "scope", "variables", "cell", "generator")
-    if not is_plain and not (owners and difference.kind in (VALUES, "array")):
+    if not is_plain and not (owners and difference.kind in TENSOR_KINDS):
         return True
     name = _LAST_NAME.search(difference.path)
     if name is not None and (_MEASUREMENT if is_plain else _TIMINGS).search(name.group().lower()):
@@ -140,6 +142,50 @@ def _is_in_time_meter(difference: Difference) -> bool:
         return False
     name = meter.group(1).lower()
     return name.rpartition("_")[2] in ("time", "timer") or _TIMINGS.search(name) is not None
+
+
+def why_not_kernels(
+    differences: Sequence[Difference], steps: Sequence[StepComparison], *, has_other_inputs: bool
+) -> str | None:
+    """Return the evidence that missing state has made a drill's steps differ, or None if kernels may have.
+
+    None proves nothing: missing state can also change floating-point values a little.
+
+    Args:
+        differences: Those that matter, between the snapshots after the steps.
+        steps: The comparisons of each step's batches and losses.
+        has_other_inputs: The inputs of a collective have differed.
+    """
+    for step in filter(differs_clearly, steps):
+        if step.batches_differ:
+            return "its batches differ"
+        return f"its loss differs by {step.loss_difference:.0%}"
+    # The first forward pass has the rank's exact weights, and most kernels vary only in their backward passes.
+    if (first_difference := steps[0].loss_difference or 0.0) > SAME_DATA_LIMIT and not _may_autotune():
+        return f"the loss of its first step differs by {first_difference:.1e} of its size"
+    if others := [difference for difference in differences if difference.kind != FLOATS]:
+        return f"more than rounding differs in {listed(others)}"
+    # Only the differences in gradients and optimizers have no owners.
+    if not has_other_inputs and all(difference.owners for difference in differences):
+        return "its gradients and parameters repeat"
+    # With `warn_only`, PyTorch still uses kernels that are not deterministic, such as flash attention's.
+    if (
+        torch.are_deterministic_algorithms_enabled()
+        and not torch.is_deterministic_algorithms_warn_only_enabled()
+    ):
+        return "deterministic algorithms are on"
+    return None
+
+
+def has_compiled() -> bool:
+    """Return whether `torch.compile` has compiled anything in this process."""
+    counters = getattr(sys.modules.get("torch._dynamo.utils"), "counters", {})
+    return bool(counters.get("stats", {}).get("unique_graphs"))
+
+
+def _may_autotune() -> bool:
+    """Return whether timing may have chosen other kernels for this process than for the rank."""
+    return torch.backends.cudnn.benchmark or has_compiled()
 
 
 def listed(differences: Sequence[Difference]) -> str:

@@ -122,7 +122,7 @@ def test_new_samples_are_reported_even_without_the_first_attempt(session, is_rep
 def test_failed_lookup_only_logs(session):
     session.link.fetch = mock.Mock(side_effect=ProtectionError("no reply"))
     assert attempt(session, 1.0) is None
-    session.log.assert_called_once()
+    session.log_exception.assert_called_once()
 
 
 @pytest.fixture

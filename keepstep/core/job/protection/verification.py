@@ -5,6 +5,7 @@ rank and a drill has passed for each kind of rank, and is otherwise unverified. 
 turns protection off until another one can. A failure is then still given to a spare, because the attempt may succeed.
 A rank whose drill was stopped before it contacted a service is not drilled again, and leaves the job unverified.
 Recurring long step segments withdraw the verification until a drill that is aimed at them has passed.
+A difference is final, so it ends the periodic drills. It is no cause for a warning if kernels could explain it.
 
 A drill also fills the download and compiler caches of its node, so every node with a spare gets its own drills.
 Every drill waits for room in the budget of `core.drill_budget`. One that repeats no steps never verifies the job.
@@ -42,11 +43,16 @@ MAX_DETAIL_CHARS = 2000
 _CONSEQUENCE = "Training continues; recoveries are unverified"
 _VERIFIED = "recoveries are verified"
 _SUGGESTION = "`keepstep rehearse` compares a repeated step at any size, and tolerates rounding noise"
+_ORDINARY_KERNELS_BRIEF = (
+    "recoveries lose no step, but stay unverified: steps do not repeat bit for bit, as is usual with "
+    "PyTorch's default kernels. To verify them, call torch.use_deterministic_algorithms(True)"
+)
 MAX_KINDS = 16  # the first drills run back to back
 UNRESTORABLE_RETRY_S = 60.0  # the least pause before a rank that could not be restored is tried again
 _RESULTS = {
     "passed": PASSED,
     "unrepeatable": STEPS_DIFFER,
+    "floats_differ": STEPS_DIFFER,
     "failed": STATE_DIFFERS,
     "unrestorable": CANNOT_RESTORE,
     "uses_service": USES_SERVICE,
@@ -177,7 +183,7 @@ def _review_segments(state: JobState, ranks: Iterable[int]) -> None:
     undrilled = list(segments.undrilled.values())
     outcome = "pending" if undrilled else "passed"
     _note(state, "long_segments", outcome, undrilled=list(map(asdict, undrilled)))
-    if not before:
+    if not before and not found.has_differed:  # or else no drill is aimed at them
         _doubt_open_incident(state)
         earlier = (
             ". An earlier label of bit_exact does not cover them"
@@ -320,7 +326,10 @@ def _record_partial(state: JobState, event: DrillFinished, result: str, detail: 
     _note(
         state, "drill", "skipped", drill=event.drill, rank=rank, step=event.step, result=result, detail=text
     )
-    state.log(f"{text}. {_CONSEQUENCE}. {_SUGGESTION}" if rank in found.partial else text)
+    state.log(
+        f"{text}. {_CONSEQUENCE}. {_SUGGESTION}" if rank in found.partial else text,
+        brief="" if found.has_differed else None,
+    )
     if was_unrestorable:
         _log_if_restorable(state, rank)
 
@@ -346,15 +355,19 @@ def _record_result(state: JobState, event: DrillFinished, result: str, detail: s
     found, rank, step = state.verification, event.rank, event.step
     was_unrestorable = bool(found.unrestorable)
     was_unverified = bool(state.why_unverified())
-    before = found.drill_result()
+    had_differed = found.has_differed
+    only_floats = event.outcome == "floats_differ"
+    is_first_warning = result == STEPS_DIFFER and not only_floats and not found.steps_differ
     text = {
         PASSED: f"the drill passed: a spare repeated step {step} of rank {rank} bit for bit",
         STEPS_DIFFER: f"a drill restored rank {rank} exactly at step {step}, but the steps do not repeat: {detail}",
         STATE_DIFFERS: f"the drill of rank {rank} failed at step {step}: {detail}",
         CANNOT_RESTORE: f"a drill cannot restore rank {rank}: {detail}",
     }[result]
-    found.record_drill(rank, result, text)
+    found.record_drill(rank, result, text, only_floats=only_floats)
     facts: dict[str, Any] = {"drill": event.drill, "rank": rank, "step": step, "result": result}
+    if only_floats:
+        facts["only_floats"] = True
     facts |= _record_caches(state, event.worker, rank)
     if result == PASSED:
         if event.segment_kinds:
@@ -380,10 +393,14 @@ def _record_result(state: JobState, event: DrillFinished, result: str, detail: s
         )
     elif result == STATE_DIFFERS and found.state_differs == text:
         state.log(f"{text}. {_CONSEQUENCE}", "error")
-    elif result == STEPS_DIFFER and before != STEPS_DIFFER and found.steps_differ == text:
-        state.log(
-            f"{text}. Failures are recovered and no step is lost; recoveries are unverified. {_SUGGESTION}"
-        )
+    elif result == STEPS_DIFFER:
+        text += f". Failures are recovered and no step is lost; recoveries are unverified. {_SUGGESTION}"
+        if is_first_warning:
+            state.log(text, "warning")
+        elif only_floats and not had_differed:
+            state.log(text, brief=_ORDINARY_KERNELS_BRIEF)
+        else:
+            state.log(text, "debug")
     if was_unrestorable:
         _log_if_restorable(state, rank)
 
@@ -492,7 +509,7 @@ def _next_drills(state: JobState) -> list[_NextDrill]:
     if (target := found.segment_target()) and found.addresses.get(state.newest.ranks[target.rank]):
         due_s = max(found.segments.next_drill_s, found.budget.affordable_at_s(MAX_STALL_S))
         drills.append(_NextDrill(due_s=due_s, spare=spare, rank=target.rank, segment_kind=target.kind))
-    if (is_urgent or not found.state_differs) and (rank := _next_rank(state)) is not None:
+    if (is_urgent or not found.has_differed) and (rank := _next_rank(state)) is not None:
         affordable_s = found.budget.affordable_at_s(MAX_STALL_S, 1.0 if is_urgent else PERIODIC_PART)
         drills.append(_NextDrill(due_s=max(found.next_drill_s, affordable_s), spare=spare, rank=rank))
     return drills
@@ -530,13 +547,11 @@ def _choose_cache_drill(state: JobState, spares: dict[str, int]) -> tuple[int, i
 
 def _may_drill(state: JobState) -> bool:
     found = state.verification
-    # Once a state has differed, the periodic drills are no longer worth their cost.
+    # After a difference, no drill can verify the job, so the periodic ones are no longer worth their cost.
     return (
         state.config.drill_interval_s > 0
         and bool(found.first_ranks)
-        and bool(
-            not found.state_differs or found.unrestorable or found.pending_ranks() or _cache_drill(state)
-        )
+        and bool(not found.has_differed or found.unrestorable or found.pending_ranks() or _cache_drill(state))
         and state.progress.setup_over
         and state.incident is None
         and not state.moves.by_rank

@@ -23,6 +23,8 @@ USES_SERVICE = "uses_service"
 RESTORE_ONLY = "restore_only"
 WARM_UP_ONLY = "warm_up_only"
 BUDGET_WAIT = f"the next drill waits, so that drills take at most {JOB_SHARE:.1%} of the job's time"
+# Every recovery's console line repeats this reason, so only the status adds what the drill found.
+ORDINARY_KERNELS = "steps do not repeat bit for bit, and deterministic algorithms are off"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,6 +64,7 @@ class Verification:
         not_drilled: Rank -> the service that keeps it from being drilled, as a sentence.
         state_differs: What a drill found. It is final, because a later pass covers other steps.
         steps_differ: The same, if the restore was exact.
+        floats_differ: The same, if kernels that are not deterministic could explain it. So could missing state.
         rehearsal_fault: The result of a rehearsal that has differed or failed, until another agrees.
         drill_skipped: Why the latest drill had no result.
         crashes: Rank -> how many of its drills have crashed since the last one with a result.
@@ -90,6 +93,7 @@ class Verification:
     not_drilled: dict[int, str] = field(default_factory=dict)
     state_differs: str = ""
     steps_differ: str = ""
+    floats_differ: str = ""
     rehearsal_fault: str = ""
     drill_skipped: str = ""
     storage_failed_s: dict[int, float] = field(default_factory=dict)  # by rank, since when its drills have
@@ -109,6 +113,11 @@ class Verification:
     changed_inputs: dict[int, str] = field(default_factory=dict)
     announced_inputs: set[str] = field(default_factory=set)
     has_newer_checkpoint: bool = False
+
+    @property
+    def has_differed(self) -> bool:
+        """Whether a drill has found a difference, so that no later one can verify the job."""
+        return bool(self.state_differs or self.steps_differ or self.floats_differ)
 
     def census(self, world_size: int) -> str:
         """Return "passed", "failed" or "pending"."""
@@ -151,7 +160,7 @@ class Verification:
         """Return the worst result that still holds. A pass counts once each kind of rank has had one."""
         if self.unrestorable:
             return CANNOT_RESTORE
-        if self.state_differs or self.steps_differ:
+        if self.has_differed:
             return STATE_DIFFERS if self.state_differs else STEPS_DIFFER
         if self.not_drilled:
             return USES_SERVICE
@@ -177,6 +186,8 @@ class Verification:
             return f"the census of rank {rank} failed: {self.census_failed[rank]}"
         if self.steps_differ:
             return self.steps_differ
+        if self.floats_differ:
+            return ORDINARY_KERNELS
         if self.not_drilled:
             return self.not_drilled[min(self.not_drilled)]
         if self.partial:
@@ -195,6 +206,8 @@ class Verification:
     def body(self, world_size: int, *, drills_on: bool) -> dict[str, Any]:
         """Return the JSON form that `keepstep status` shows."""
         reason = self.why_unverified(world_size, drills_on=drills_on)
+        if reason == ORDINARY_KERNELS:
+            reason = f"{reason}: {self.floats_differ}"
         return {
             "verified": not reason,
             "reason": reason or "",
@@ -215,6 +228,7 @@ class Verification:
             unrestorable=self.unrestorable,
             state_differs=self.state_differs,
             steps_differ=self.steps_differ,
+            floats_differ=self.floats_differ,
             rehearsal_fault=self.rehearsal_fault,
         )
 
@@ -225,8 +239,8 @@ class Verification:
         elif body["stage"] == RehearsalStage.AGREED:
             self.rehearsal_fault = ""
 
-    def record_drill(self, rank: int, result: str, detail: str) -> None:
-        """Apply the result of a drill."""
+    def record_drill(self, rank: int, result: str, detail: str, *, only_floats: bool = False) -> None:
+        """Apply the result of a drill. `only_floats` qualifies STEPS_DIFFER."""
         self.crashes.pop(rank, None)
         if result in (RESTORE_ONLY, WARM_UP_ONLY):
             self._record_partial(rank, PartialDrill(result, detail))
@@ -242,6 +256,8 @@ class Verification:
         self.restored.add(rank)
         if result == PASSED:
             self.drills_passed += 1
+        elif only_floats:
+            self.floats_differ = self.floats_differ or detail
         elif result == STEPS_DIFFER:
             self.steps_differ = self.steps_differ or detail
         else:
@@ -282,7 +298,9 @@ class Verification:
                 self.segments.first_segments_s = {}
             case "drill", outcome:
                 result = body.get("result", PASSED if outcome == "passed" else STATE_DIFFERS)
-                self.record_drill(int(body["rank"]), str(result), str(body.get("detail", "")))
+                detail = str(body.get("detail", ""))
+                only_floats = bool(body.get("only_floats"))
+                self.record_drill(int(body["rank"]), str(result), detail, only_floats=only_floats)
                 self.segments.record_pass(
                     self.first_rank_like(int(body["rank"])), body.get("segment_kinds", ())
                 )

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from keepstep.transparent.drill.observable import observable_differences
+from keepstep.transparent.drill.observable import FLOATS, observable_differences
 from keepstep.transparent.drill.verdict import ProcessValues, matters
 from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot import Heap, decode
@@ -42,7 +42,7 @@ class Slots(StorageStore):
         return [header, pages.to_page({}), *pages.encode_group(self._rows.values(), ())]
 
 
-def differences(left, right, inline=(True, True)):
+def mattering(left, right, inline=(True, True)):
     stores = Slots(0, inline[0]), Slots(100, inline[1])
     snapshots = [
         Heap(store, isolated=True).capture((), value)
@@ -51,7 +51,36 @@ def differences(left, right, inline=(True, True)):
     assert not any(snapshot.problems for snapshot in snapshots)
     images = [decode(snapshot.pages) for snapshot in snapshots]
     found = observable_differences(*images, (stores[0].pages(), stores[1].pages()))
-    return [difference.path.removeprefix("<extra>") for difference in found if matters(difference)]
+    return [difference for difference in found if matters(difference)]
+
+
+def differences(left, right, inline=(True, True)):
+    return [difference.path.removeprefix("<extra>") for difference in mattering(left, right, inline)]
+
+
+WAVE = torch.arange(4000.0).sin()
+
+
+@pytest.mark.parametrize(
+    ("left", "right", "may_be_rounding"),
+    [
+        (WAVE, WAVE * 1.001, True),
+        (WAVE.bfloat16()[::2], (WAVE * 1.01).bfloat16()[::2], True),
+        (torch.tensor(1e-9), torch.tensor(-1e-9), True),
+        (np.ones(4), np.full(4, 1.001), True),
+        (np.ones(100_000), np.full(100_000, 1.001), True),
+        (WAVE, WAVE.roll(2), False),
+        (torch.arange(20), torch.arange(20).clamp(max=18), False),
+        (np.arange(4), np.arange(4) + 1, False),
+        (np.ones(4), np.ones(5), False),
+        (torch.Generator().manual_seed(0), torch.Generator().manual_seed(1), False),
+        (np.random.default_rng(0), np.random.default_rng(1), False),
+        (1, 2, False),
+    ],
+)
+def test_only_close_floating_point_values_may_differ_by_rounding(left, right, may_be_rounding):
+    found = mattering({"value": left}, {"value": right})
+    assert found and all(difference.kind == FLOATS for difference in found) == may_be_rounding
 
 
 def padded(value, padding):

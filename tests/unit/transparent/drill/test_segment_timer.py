@@ -127,7 +127,7 @@ def aimed(rank, monkeypatch):
 
 def test_a_recording_lasts_from_the_predicted_step_until_after_a_late_rollout(aimed):
     aimed.run([0.1] * 7 + [10, 0.1])
-    _, plan, first, last, _ = aimed.source._start_packing.call_args.args
+    _, plan, first, last, *_ = aimed.source._start_packing.call_args.args
     assert (first.state.step, last.state.step) == (13, 18) and plan.segment_kinds
     aimed.source._serve_tensors.assert_called_once()
 

@@ -10,8 +10,10 @@ import numpy as np
 import pytest
 from tqdm import tqdm
 
-from keepstep.transparent.drill.verdict import matters
-from keepstep.transparent.snapshot import Heap, compare, decode
+from keepstep.core.repeated_step import StepComparison
+from keepstep.transparent.drill.observable import FLOATS
+from keepstep.transparent.drill.verdict import matters, why_not_kernels
+from keepstep.transparent.snapshot import Difference, Heap, compare, decode
 
 
 class NoStorages:
@@ -87,3 +89,39 @@ def test_array_in_a_meter_is_judged_by_the_name_of_the_meter(name, is_timing):
 def test_only_the_clock_readings_in_gymnasiums_episode_statistics_may_differ(name, is_timing):
     left, right = ([types.SimpleNamespace(**{name: np.full(1, value, np.float32)})] for value in (0.1, 0.2))
     assert (True in verdicts(left, right)) != is_timing
+
+
+GRADIENTS = Difference("the gradients", FLOATS, "", "", ())
+OUTPUT = Difference("output", FLOATS, "", "", ("torch.Tensor",))
+
+
+@pytest.mark.parametrize(
+    ("differences", "step", "has_other_inputs", "evidence"),
+    [
+        ([GRADIENTS, OUTPUT], StepComparison(batches_differ=False, loss_difference=1e-3), False, None),
+        ([OUTPUT], StepComparison(), True, None),
+        ([OUTPUT], StepComparison(), False, "its gradients and parameters repeat"),
+        ([GRADIENTS], StepComparison(batches_differ=True, loss_difference=1e-3), True, "its batches differ"),
+        ([GRADIENTS], StepComparison(loss_difference=0.1), True, "its loss differs by 10%"),
+        (
+            [GRADIENTS, Difference("tally", "box", 1, 2, ("builtins.dict",))],
+            StepComparison(),
+            True,
+            "more than rounding differs in tally (2, where the rank has 1)",
+        ),
+    ],
+)
+def test_kernels_explain_only_small_differences_that_reach_the_gradients(
+    differences, step, has_other_inputs, evidence
+):
+    assert (
+        why_not_kernels(differences, [StepComparison(), step], has_other_inputs=has_other_inputs) == evidence
+    )
+
+
+@pytest.mark.parametrize("autotunes", [False, True])
+def test_first_loss_must_repeat_unless_timing_chooses_the_kernels(monkeypatch, autotunes):
+    monkeypatch.setattr("torch.backends.cudnn.benchmark", autotunes)
+    monkeypatch.setattr("keepstep.transparent.drill.verdict.has_compiled", lambda: False)
+    evidence = why_not_kernels([GRADIENTS], [StepComparison(loss_difference=1e-3)], has_other_inputs=True)
+    assert (evidence is None) == autotunes

@@ -206,16 +206,53 @@ def test_drills_that_crash_as_often_as_a_recovery_would_try_turn_protection_off(
     assert "3 attempts have failed. In the last one, its process died" in protection(job)["reason"]
 
 
-def test_steps_that_do_not_repeat_are_no_error_and_the_restore_is_still_drilled() -> None:
-    job = training(require_protection=True)
-    report_traits(job, [("first",), ("other",)])
-    for _ in range(2):
-        finish_drill(job, "unrepeatable", "it computed other inputs for allreduce")
-    [line] = [line for line in of(Log, job.past) if "do not repeat" in line.text]
-    assert line.level == "info" and protection(job)["on"]
-    assert "`keepstep rehearse`" in line.text
+def drilled(*outcomes: str) -> tuple[Job, list[Log]]:
+    """Return a job with a kind of rank for each outcome of a drill, and the lines that a console shows for them."""
+    job = training(require_protection=True, world_size=len(outcomes))
+    report_traits(job, [(f"kind {rank}",) for rank in range(len(outcomes))])
+    earlier = len(of(Log, job.past))
+    for outcome in outcomes:
+        finish_drill(job, outcome, f"the detail of {outcome}")
+    return job, [line for line in of(Log, job.past)[earlier:] if line.level != "debug" and line.brief != ""]
+
+
+def test_steps_that_kernels_cannot_explain_get_one_warning() -> None:
+    job, [line] = drilled("unrepeatable", "unrepeatable", "floats_differ")
+    assert line.level == "warning" and protection(job)["on"]
+    assert "do not repeat" in line.text and "`keepstep rehearse`" in line.text
     assert verification(job)["drill_result"] == "steps_differ" and not verification(job)["verified"]
-    assert len(of(StartDrill, job.advance_time(3601))) == 1
+
+
+def test_job_with_ordinary_kernels_gets_one_calm_line_and_stays_unverified() -> None:
+    old, [line] = drilled("floats_differ", "floats_differ", "restored", "passed")
+    assert line.level == "info" and len(line.brief) < 200
+    assert "unverified" in line.brief and "use_deterministic_algorithms" in line.brief
+    assert "the detail of floats_differ" in line.text
+    for job in (after_controller_restart(old), old):
+        found = verification(job)
+        assert (found["verified"], found["drill_result"]) == (False, "steps_differ")
+        assert "algorithms are off" in found["reason"] and "the detail of floats_differ" in found["reason"]
+
+
+def test_recovery_of_a_job_with_ordinary_kernels_repeats_no_details_of_its_drill() -> None:
+    job, _ = drilled("floats_differ", "floats_differ")
+    kill_rank(job, 1)
+    incident = closed_incident(job)
+    assert not incident["bit_exact"] and incident["unverified"].endswith("algorithms are off")
+
+
+@pytest.mark.parametrize(("outcome", "level"), [("unrepeatable", "warning"), ("failed", "error")])
+def test_evidence_of_missing_state_is_reported_after_the_calm_line(outcome: str, level: str) -> None:
+    job, lines = drilled("floats_differ", outcome)
+    assert [line.level for line in lines] == ["info", level]
+    assert f"the detail of {outcome}" in verification(after_controller_restart(job))["reason"]
+
+
+@pytest.mark.parametrize("outcome", ["floats_differ", "unrepeatable"])
+def test_steps_that_differ_end_the_periodic_drills(outcome: str) -> None:
+    old, _ = drilled(outcome, "passed")
+    for job in (after_controller_restart(old), old):
+        assert not of(StartDrill, job.advance_time(3601) + job.advance_time(86_400))
 
 
 @pytest.mark.parametrize("outcome", ["restored", "warmed_up"])
