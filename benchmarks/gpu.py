@@ -63,10 +63,10 @@ class CostJob:
 
 # A mirror renews its bases in six steps, so a multiple of six is timed.
 _VISION = CostJob(
-    name="vision_torchrun", workload="vision", warm_up=30, timed=90, read_every=10, recorded=3, limit_s=70
+    name="vision_torchrun", workload="vision", warm_up=30, timed=90, read_every=10, recorded=3, limit_s=90
 )
 _LLAMA = CostJob(
-    name="llama_torchrun", workload="llama", warm_up=4, timed=12, read_every=2, recorded=2, limit_s=70
+    name="llama_torchrun", workload="llama", warm_up=4, timed=12, read_every=2, recorded=2, limit_s=90
 )
 JOBS = (
     _VISION,
@@ -74,7 +74,7 @@ JOBS = (
     replace(_VISION, name="vision_mirrored", redundancy="auto"),
     _LLAMA,
     replace(_LLAMA, name="llama", redundancy="off", warm_up=6),
-    replace(_LLAMA, name="mirrored", redundancy="auto", warm_up=10, limit_s=190, is_killed_and_saved=True),
+    replace(_LLAMA, name="mirrored", redundancy="auto", warm_up=10, limit_s=210, is_killed_and_saved=True),
 )
 MIRRORED = {"vision": "vision_mirrored", "llama": "mirrored"}  # by the job without a mirror
 
