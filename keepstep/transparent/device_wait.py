@@ -6,14 +6,11 @@ tensor's metadata. So the optimizers are surveyed and the heap is walked while i
 
 from __future__ import annotations
 
-import contextlib
-import threading
 import time
 from collections.abc import Callable
 
 from keepstep.worker.process import overhead
-
-_THREAD_CPU_CLOCK = 6  # Linux's CPUCLOCK_PERTHREAD_MASK | CPUCLOCK_SCHED
+from keepstep.worker.process.script_threads import other_threads_cpu_ns
 
 
 class CaptureAbandoned(BaseException):
@@ -37,7 +34,7 @@ class DeviceWait:
         self._wait_idle = wait_idle
         self._is_idle: bool | None = None
         self._error: Exception | None = None
-        self._thread_times_ns = _other_threads_cpu_ns() if is_deferred else {}
+        self._thread_times_ns = other_threads_cpu_ns() if is_deferred else {}
 
     def finish(self) -> bool:
         """Wait unless that is done, and return the result of `wait_idle`. Its errors are raised for the script."""
@@ -64,20 +61,4 @@ class DeviceWait:
         if not self._is_idle:
             raise CaptureAbandoned
         self.within_capture_ns = time.monotonic_ns() - began_ns
-        return _other_threads_cpu_ns() != self._thread_times_ns
-
-
-def _other_threads_cpu_ns() -> dict[int, int]:
-    """Return the CPU time of each other thread of the script and its libraries, by its id in the kernel."""
-    found = {}
-    for thread in threading.enumerate():
-        if (
-            thread.native_id is None
-            or thread is threading.current_thread()
-            or thread.name.startswith("keepstep-")
-        ):
-            continue
-        # `time.pthread_getcpuclockid` would crash for a thread that has just ended.
-        with contextlib.suppress(OSError):
-            found[thread.native_id] = time.clock_gettime_ns(~thread.native_id << 3 | _THREAD_CPU_CLOCK)
-    return found
+        return other_threads_cpu_ns() != self._thread_times_ns

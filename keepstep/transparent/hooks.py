@@ -52,6 +52,7 @@ from keepstep.worker.process.cuda_graphs import is_capturing
 from keepstep.worker.process.devices import gpu_of
 from keepstep.worker.process.forked_exit import flush_open_files
 from keepstep.worker.process.self_test import NCCL_PART, TRANSPARENT_PART, SelfTestPart, why_self_test_fails
+from keepstep.worker.tensors import rnn_dropout
 
 Result = TypeVar("Result")
 
@@ -353,6 +354,8 @@ def _patch_torch(hooks: _Hooks) -> None:
     step_values.install()
     loaders.install(launch.applies)
     graph_table.install()
+    rnn_dropout.watch()
+    library_limits.add_verification_check(rnn_dropout.why_unrestorable)
 
 
 def script_ended(succeeded: bool) -> None:

@@ -220,7 +220,14 @@ class ResizedPart:
                 setup = self._setups[self._rank][key]
                 alike = [rank for rank in range(self._saved_ranks) if self._setups[rank].get(key) == setup]
                 digests = {self._digests[rank].get(key) for rank in alike}
-                if len(digests) == 1 and None not in digests:
+                is_agreed = len(digests) == 1 and None not in digests
+                if key == "rng/cuda":  # the dropout of cuDNN's RNNs goes with the generator that seeds it
+                    source = saved_rank(alike[0]).sections[section] if is_agreed else {}
+                    kept = {part: source[part] for part in rng.RNN_PARTS if part in source}
+                    for part in rng.RNN_PARTS:
+                        states.pop(part, None)
+                    states.update(kept)
+                if is_agreed:
                     states[name] = saved_rank(alike[0]).sections[section][name]
                     copied.update([name] if section == "per_rank" else [])
                 elif generators.is_generator(value):

@@ -84,7 +84,7 @@ class CommitBarrier:
         self._recorder = recorder
         self._exchange = exchange
         self._warmup = warmup
-        self._prefetch = BufferPrefetch(recorder.own_buffers)
+        self._prefetch = BufferPrefetch(recorder.read_tensors)
         self.passed = False  # in the current block
         self._logged: object = None  # the inner optimizer whose update the barrier has already logged
         self._known: set[int] = set()

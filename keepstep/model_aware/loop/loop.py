@@ -50,7 +50,7 @@ from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.session import Released
 from keepstep.worker.session.state_report import FINGERPRINT_STEP, is_due
 from keepstep.worker.session.watchers.nan_watch import NanWatch
-from keepstep.worker.tensors import rng
+from keepstep.worker.tensors import rng, rnn_dropout
 from keepstep.worker.tensors.generators import is_generator, set_state_of, state_of
 from keepstep.worker.tensors.tensor_bytes import extend_read_ahead, read_ahead
 
@@ -255,7 +255,7 @@ class Loop:
         if self._until is not None and self.session.machine.step_count >= self._until:
             return None
         if self._cursor is None:
-            fetched = self.recorder.start_rng if not self._served else rng.capture()
+            fetched = self.recorder.start_rng if not self._served else rng.capture(stays_on_device=True)
             self._served.append(TrackedBatch(None, fetched))
             return self._make_step(None)
         try:
@@ -263,7 +263,8 @@ class Loop:
         except StopIteration:
             return None
         generators = (*self._registered_generators, *self._cursor.generators)
-        self._served.append(TrackedBatch(batch, rng.capture(), [(one, state_of(one)) for one in generators]))
+        fetched = rng.capture(stays_on_device=True)
+        self._served.append(TrackedBatch(batch, fetched, [(one, state_of(one)) for one in generators]))
         return self._make_step(batch)
 
     def _fetch_again(self) -> None:
@@ -323,7 +324,7 @@ class Loop:
             self._migration_source.offer_state(cursor, self.progress.final_barriers)
         if self._faults.ordered:
             self._faults.at("between")
-        with read_ahead(self.recorder.own_buffers().values() if session.device_type == "cuda" else ()):
+        with read_ahead(self.recorder.read_tensors().values() if session.device_type == "cuda" else ()):
             extend_read_ahead(self._nan_watch.start(machine.step_count))
             self.exchange.replicas.at_boundary()
             self.recorder.write_start(
@@ -473,6 +474,9 @@ class Loop:
         if self.in_block and not self.barrier.hook.changed_weights:
             self.recorder.check_before_barrier()
             self._weight_checker.before_barrier()
+        if (reason := rnn_dropout.why_unrestorable()) and reason not in session.protected.inexact.reasons():
+            session.log(f"warning: {reason}")
+            session.protected.inexact.mark(reason)
         cursor = self._position()
         self.exchange.replicas.at_barrier()
         self.recorder.write_barrier(after.step, after.digest, cursor, final_barriers)

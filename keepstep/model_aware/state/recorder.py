@@ -27,7 +27,7 @@ from keepstep.wire.chunks import CHUNK_BYTES, DIGEST_BYTES, Chunk, pack_index
 from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.worker.backup.chunks import ChunkWriter, split
 from keepstep.worker.session.checks import Checks
-from keepstep.worker.tensors import rng, serialization
+from keepstep.worker.tensors import rng, rnn_dropout, serialization
 
 # Payload layout: this header, the replicated extras, the body (serialized values), then the name, length and state of
 # each random generator. Generator states are stored raw, because they make up most of a record and two
@@ -246,6 +246,11 @@ class StateRecorder:
         """Return the buffers that forward modifies, without copying them."""
         buffers = self._protected.buffers() if self._recorded_buffers else {}
         return {name: buffer for name, buffer in buffers.items() if name in self._recorded_buffers}
+
+    def read_tensors(self) -> dict[str, Tensor]:
+        """Return the tensors that every record reads, so that they can be fetched from the GPU together."""
+        dropout = rnn_dropout.live_buffer()
+        return self.own_buffers() | ({} if dropout is None else {"<RNN dropout>": dropout})
 
     # ---- state records --------------------------------------------------------------------------
 

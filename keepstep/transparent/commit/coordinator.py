@@ -57,6 +57,7 @@ from keepstep.worker.process import overhead
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.session import Session
+from keepstep.worker.tensors import rnn_dropout
 from keepstep.worker.transfer import pinned
 
 MISALIGNED = (
@@ -206,6 +207,7 @@ class CommitCoordinator:
             and self._recovery.settled
             and not self._recovery.verification_due
             and not self._session.checks.failed_last
+            and not rnn_dropout.is_used()  # the capture reads its state before the walk
             and self._collectives.only_device_is_busy()
         )
 

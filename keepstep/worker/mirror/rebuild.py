@@ -15,7 +15,7 @@ from keepstep.errors import KeepstepError
 from keepstep.worker.mirror import fingerprints
 from keepstep.worker.mirror.fingerprints import Fingerprints, fingerprints_of
 from keepstep.worker.mirror.rebuild_plans import Findings, LoggedUpdate, RebuildPlan, read_index
-from keepstep.worker.mirror.replay import apply_update, is_elementwise
+from keepstep.worker.mirror.replay import apply_update, guard_draws, is_elementwise
 from keepstep.worker.mirror.shard import structure
 from keepstep.worker.mirror.shard.distribution import Sharding, as_gradient, empty_part, part_shape
 from keepstep.worker.mirror.shard.shard import Codec, Shard, ShardContents, local
@@ -229,9 +229,11 @@ class _Replay:
             update, shardings={}
         )  # an update with unusual gradients is not replayable
         steps = self._value(update.settings)[0]
+        draws = guard_draws(self._contents)
         for owner, settings in steps:
             own = {name: gradients[name] for name in self._shard.parameters[owner] if name in gradients}
             apply_update(self._shard, owner, self._contents, self._codec.decode(settings), own)
+        draws.undo(has_surely_drawn=False)
         # New pages on the host cost more than the copy into them. But an unknown optimizer may keep a gradient.
         if all(map(is_elementwise, self._shard.optimizers.values())):
             self._gradient_buffers |= {name: values for name, values in gradients.items() if values.is_cpu}

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import operator
-import random
 import sys
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterator, Mapping
@@ -32,6 +31,7 @@ from keepstep.worker.mirror.shard.shard import (
     simple_attributes,
 )
 from keepstep.worker.process.columns import where
+from keepstep.worker.tensors.rng import DrawGuard
 
 _ELEMENTWISE = (
     *(optim.SGD, optim.Adam, optim.AdamW, optim.Adamax, optim.NAdam, optim.RAdam),
@@ -98,10 +98,17 @@ def settings_of(shard: Shard, owner: str, codec: Codec) -> bytes:
         return codec.encode((groups, scaler))
 
 
+def guard_draws(contents: ShardContents) -> DrawGuard:
+    """Note the state of the generators from which `apply_update` may draw."""
+    return DrawGuard({tensor.device for tensor in contents.tensors.values() if tensor.is_cuda})
+
+
 def apply_update(
     shard: Shard, owner: str, contents: ShardContents, settings: Any, gradients: Mapping[str, Tensor]
 ) -> None:
     """Update `contents` in place, as one step of the optimizer would. Only names in `gradients` change.
+
+    The optimizer may draw random numbers. Undo that with the result of an earlier `guard_draws`.
 
     Args:
         settings: The decoded result of `settings_of`.
@@ -132,8 +139,7 @@ def apply_update(
         group | {"params": [parameters[name] for name in group["params"] if name in parameters]}
         for group in groups
     ]
-    gpus = {tensor.device for tensor in contents.tensors.values() if tensor.is_cuda}
-    with _without_global_hooks(), _keeping_random_state(gpus):
+    with _without_global_hooks():
         stand_in.step()
     # A wrapper may show the state of its inner optimizer as its own.
     sharing = [name for name, other in shard.optimizers.items() if other.state is optimizer.state]
@@ -182,16 +188,3 @@ def _without_global_hooks() -> Iterator[None]:
         yield
     finally:
         variables.update(saved)
-
-
-@contextlib.contextmanager
-def _keeping_random_state(gpus: set[torch.device]) -> Iterator[None]:
-    numpy = sys.modules.get("numpy.random")
-    python_state, numpy_state = random.getstate(), numpy and numpy.get_state()
-    try:
-        with torch.random.fork_rng(devices=list(gpus)):
-            yield
-    finally:
-        random.setstate(python_state)
-        if numpy is not None:
-            numpy.set_state(numpy_state)

@@ -16,7 +16,7 @@ from keepstep.worker.mirror.fingerprints import (
     differences,
     fingerprints_of,
 )
-from keepstep.worker.mirror.replay import apply_update, is_elementwise
+from keepstep.worker.mirror.replay import apply_update, guard_draws, is_elementwise
 from keepstep.worker.mirror.shard.shard import Codec, Shard, ShardContents, is_bulk
 from keepstep.worker.tensors.device_budget import budget_of
 
@@ -110,6 +110,16 @@ class ReplayTrial:
         """Replay the update. Returns how the result differs from the `live` fingerprints, or None."""
         if self._shortened_result is not None:
             live = {**live, **self._shortened_result.read()}
+        draws = guard_draws(self._contents)
+        reason = None
+        try:
+            reason = self._replay(live, codec)
+        finally:
+            # The replay gets other random numbers than the update did, so their use shows in the result.
+            draws.undo(has_surely_drawn=reason is not None)
+        return reason
+
+    def _replay(self, live: Mapping[str, str], codec: Codec) -> str | None:
         try:
             settings = codec.decode(self._settings)
             apply_update(self._shard, self._owner, self._contents, settings, self._gradients)

@@ -101,9 +101,11 @@ def state_of(generator: Any) -> Any:
 
 
 def set_state_of(generator: Any, state: Any) -> None:
-    """Restore a result of `state_of`."""
+    """Restore a result of `state_of`, and change nothing else."""
     if isinstance(generator, torch.Generator):
-        generator.set_state(state)
+        # Setting a GPU's default generator makes cuDNN's RNN dropout take a new seed. Setting an alias does not.
+        alias = generator.graphsafe_get_state() if generator.device.type == "cuda" else generator
+        alias.set_state(state)
     elif isinstance(generator, random.Random):
         generator.setstate(state)
     elif hasattr(generator, "bit_generator"):

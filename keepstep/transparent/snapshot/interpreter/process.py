@@ -6,6 +6,7 @@ import decimal
 import random
 import sys
 from collections.abc import Callable
+from types import ModuleType
 from typing import Any
 
 from keepstep.transparent.process.script_environment import ScriptEnvironment
@@ -25,7 +26,15 @@ BOOKKEEPING = "keepstep.bookkeeping"
 SETUP_ENVIRONMENT = "<environment of the setup>"
 _TRAINING_ENVIRONMENT = "<environment of training>"
 _LIBRARY_VALUES = "<values of libraries>"
+_RNN_DROPOUT = "<RNN dropout>"
 _UNKNOWN_HOOKS = 1 << 30  # more than the process that wrote a snapshot without the counter has registered
+
+
+def _rng() -> ModuleType:
+    """Import the module that handles the GPU's random state. It needs torch, which this module must not."""
+    from keepstep.worker.tensors import rng
+
+    return rng
 
 
 class ProcessState:
@@ -68,6 +77,8 @@ class ProcessState:
             bookkeeping["compiler"] = self.compiler.capture()
             if torch.cuda.is_initialized():
                 state["<torch.cuda.random>"] = to_bytes(torch.cuda.get_rng_state())
+                if rnn := _rng().rnn_state():
+                    state[_RNN_DROPOUT] = rnn
             if captures := graph_captures():
                 state["<CUDA graphs>"] = captures
         state["<bookkeeping>"] = Scope(BOOKKEEPING, bookkeeping)
@@ -91,7 +102,7 @@ class ProcessState:
         elif "torch" in sys.modules:
             sys.modules["torch"].utils.hooks.RemovableHandle.next_id += _UNKNOWN_HOOKS
         if (data := state.get("<torch.cuda.random>")) is not None:
-            sys.modules["torch"].cuda.set_rng_state(from_bytes("torch.uint8", (len(data),), data))
+            _rng().restore_device(from_bytes("torch.uint8", (len(data),), data), state.get(_RNN_DROPOUT, {}))
         if (released := state.get("<environment>")) is not None:
             assert self._environment is not None
             self._environment.restore_released(*released)

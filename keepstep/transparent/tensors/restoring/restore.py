@@ -23,7 +23,6 @@ from keepstep.transparent.tensors.serving.served_state import (
     OVERWRITTEN,
     UpdateValues,
 )
-from keepstep.transparent.tensors.serving.update_generators import is_same_state
 from keepstep.transparent.tensors.storages import memory, pages, readings
 from keepstep.transparent.tensors.storages.layout import (
     Binder,
@@ -319,9 +318,11 @@ def advance_generators(used: Mapping[str, Any]) -> str | None:
     """Draw from the global generators what the update drew. Returns None or why that is impossible."""
     if not used:
         return None
-    own = rng.capture()
-    same = {name for name, (before, _) in used.items() if name in own and is_same_state(own[name], before)}
-    rng.restore(own | {name: used[name][1] for name in same})
+    own = rng.generator_states()
+    same = {
+        name for name, (before, _) in used.items() if name in own and rng.is_same_state(own[name], before)
+    }
+    rng.advance({name: used[name][1] for name in same})
     differing = sorted(used.keys() - same)
     return (
         f"the update draws from {list_names(differing)}, whose state differs between ranks"

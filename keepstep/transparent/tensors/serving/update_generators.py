@@ -8,11 +8,8 @@ import random
 import sys
 from typing import Any
 
-import torch
-from torch import Tensor
-
 from keepstep.transparent.process import cpython
-from keepstep.worker.tensors import rng, serialization
+from keepstep.worker.tensors import rng
 
 
 class GlobalGenerators:
@@ -23,10 +20,10 @@ class GlobalGenerators:
         self._states: dict[str, Any] = {}
 
     def capture(self) -> dict[str, Any]:
-        """Return what `rng.capture` does."""
+        """Return what `rng.generator_states` does."""
         if (fields := _generator_fields()) is None or fields != self._fields:
             self._fields = fields
-            self._states = rng.capture()
+            self._states = rng.generator_states()
             return self._states
         return self._states | rng.torch_states()
 
@@ -36,7 +33,7 @@ class GlobalGenerators:
         return {
             name: (old, now[name])
             for name, old in before.items()
-            if old is not now[name] and not is_same_state(old, now[name])
+            if old is not now[name] and not rng.is_same_state(old, now[name])
         }
 
 
@@ -59,14 +56,3 @@ def _generator_fields() -> list[Any] | None:
         return [*fields, cpython.native_fields(legacy), cpython.native_fields(legacy._bit_generator)]
     except (AttributeError, KeyError):
         return None
-
-
-def is_same_state(one: Any, other: Any) -> bool:
-    """Compare two states of a generator."""
-    if isinstance(one, Tensor):
-        return torch.equal(one, other)
-    if isinstance(one, tuple) and isinstance(one[0], str):  # numpy's default generator
-        return one[2:] == other[2:] and one[1].tobytes() == other[1].tobytes()
-    if isinstance(one, tuple):
-        return one == other
-    return serialization.to_bytes(one) == serialization.to_bytes(other)

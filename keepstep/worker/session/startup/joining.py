@@ -33,6 +33,7 @@ from keepstep.worker.session.shutdown import ExitHooks
 from keepstep.worker.session.startup.group_setup import group_setup
 from keepstep.worker.session.startup.spare_check import SpareCheck
 from keepstep.worker.session.watchers.stall_watch import StallWatch
+from keepstep.worker.tensors import rnn_dropout
 from keepstep.worker.tensors.device_budget import watch_peak_resets
 
 
@@ -47,6 +48,7 @@ def start_session(
     session.subscribe(CheckSpare, lambda _: spare_check.recheck())
     watch_captures()
     watch_peak_resets()
+    rnn_dropout.watch()
     session.start()
     StallWatch(session).start()
     session.link.send(ModeChosen(worker=session.worker, mode=mode))

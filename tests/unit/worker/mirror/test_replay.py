@@ -1,6 +1,7 @@
 """A shard that is rebuilt from its mirror equals the live one bit for bit, at any moment of a step."""
 
 import random
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -229,6 +230,37 @@ def test_unreplayable_optimizer_gets_full_snapshots_and_is_not_disturbed(nodes, 
     assert rank.history == baseline.history
     assert (rank.promised, rank.reports[-1].interval) == ([], 1)
     assert reason in rank.reports[-1].reason
+
+
+def test_trial_does_not_undo_the_draws_of_another_thread(nodes):
+    drawn = []
+
+    class Overlapping(Lion):
+        def direction(self, parameter):
+            drawn.append(loader.submit(random.random).result())
+            return parameter.grad
+
+    with ThreadPoolExecutor(1) as loader, Rank(nodes, single(Overlapping)).start() as rank:
+        rank.check_rebuilds = False
+        rank.train(3)
+    assert len(set(drawn)) == len(drawn)
+
+
+def test_trial_undoes_draws_that_do_not_affect_the_update(nodes):
+    class Sampling(Lion):
+        def direction(self, parameter):
+            value = random.random()
+            if self is rank.optimizers[0]:
+                drawn.append(value)
+            return parameter.grad
+
+    drawn = []
+    twin = random.Random()
+    with Rank(nodes, single(Sampling)).start() as rank:
+        rank.check_rebuilds = False
+        twin.setstate(random.getstate())
+        rank.train(3)
+    assert drawn == [twin.random() for _ in drawn]
 
 
 def test_optimizer_that_communicates_is_never_replayed(nodes):
