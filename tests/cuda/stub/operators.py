@@ -18,13 +18,14 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from tests.cuda.stub import gpu_only
+from tests.cuda.stub import generator_writes, gpu_only, recurrent
 from tests.cuda.stub.control import library
 
 CPU = torch.device("cpu")
 NATIVE = {
     *("empty", "empty_strided", "resize_", "set_", "record_stream", "is_set_to", "is_pinned", "_pin_memory"),
     *("_local_scalar_dense", "_fused_sdp_choice", "_efficientzerotensor", "_foreach_copy_"),
+    "_cudnn_init_dropout_state",  # `recurrent` replaces it
 }
 INDEXING = {"index", "_index_put_impl_"}  # accept indices on the CPU
 # On a GPU, these read their result or its size back to the host.
@@ -52,6 +53,8 @@ def install() -> None:
     with warnings.catch_warnings(action="ignore"):
         for qualified, kernel in kernels.items():
             _overrides[qualified.partition("::")[0]].impl(qualified, kernel, "CUDA", allow_override=True)
+        recurrent.install(_kernel)
+    generator_writes.install()
     torch.backends.cudnn.enabled = False
     torch.backends.cuda.enable_flash_sdp(False)
     torch.backends.cuda.enable_mem_efficient_sdp(False)
@@ -252,7 +255,8 @@ def _keeping_host_generator() -> Iterator[None]:
 @contextlib.contextmanager
 def _seeded(generator: torch.Generator | None, index: int) -> Iterator[None]:
     """Make random numbers depend on the CUDA generator's state alone, and advance it."""
-    generator = generator or torch.cuda.default_generators[index]
+    # A kernel's draw leaves cuDNN's RNN dropout alone. Setting the offset does so only through an alias.
+    generator = (generator or torch.cuda.default_generators[index]).graphsafe_get_state()
     with _keeping_host_generator():
         offset = generator.get_offset()
         torch.default_generator.manual_seed(hash((generator.initial_seed(), offset)) % 2**32)
