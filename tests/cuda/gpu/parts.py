@@ -48,7 +48,15 @@ class PytestPart:
         processes = 0 if self.is_alone else machine.test_processes()
         return [
             *(sys.executable, "-m", "pytest", *self.arguments, "-m", "not needs_stub and not several_gpus"),
-            *("-v", "-n", str(processes), "--basetemp", str(folder / "jobs"), "--durations=10"),
+            *(
+                "-v",
+                "-n",
+                str(processes),
+                "--basetemp",
+                str(folder / "jobs"),
+                "--durations=10",
+                "--timeout=300",
+            ),
             *(
                 "-p",
                 "no:cacheprovider",

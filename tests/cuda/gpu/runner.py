@@ -8,6 +8,7 @@ import json
 import os
 import platform
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -92,7 +93,7 @@ def find_machine() -> Machine:
 
 
 def run_part(name: str, command: Sequence[str], folder: Path, limit_s: float) -> PartResult:
-    """Run a part until it ends, its time is up or the user presses Ctrl-C."""
+    """Run a part until it ends, its time is up, or the runner gets SIGINT or SIGTERM."""
     began_s = time.monotonic()
     mark = {PART_VARIABLE: str(folder)}
     variables = os.environ | mark | {"PYTHONFAULTHANDLER": "1", "PYTHONUNBUFFERED": "1"}
@@ -158,6 +159,8 @@ def main(arguments: Sequence[str] | None = None, parts: Mapping[str, Part] = PAR
     machine = find_machine()
     if machine.on_stub:
         os.environ.pop("CUDA_VISIBLE_DEVICES", None)
+    # Keepstep also works without its C code, and the builder says what is lost then.
+    subprocess.run([sys.executable, "-m", "keepstep.native.build"], cwd=ROOT, check=False, timeout=600)
     limit_s = options.limit or (STUB_LIMIT_S if machine.on_stub else GPU_LIMIT_S)
     # If root starts the tests, their jobs run as another user.
     folder = Path(tempfile.mkdtemp(prefix="test-gpu-"))
@@ -167,6 +170,7 @@ def main(arguments: Sequence[str] | None = None, parts: Mapping[str, Part] = PAR
     )
     names = list(dict.fromkeys(options.parts or parts))
     results = []
+    previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
     with contextlib.suppress(KeyboardInterrupt):
         for name in names:
             (folder / name).mkdir()
@@ -174,6 +178,7 @@ def main(arguments: Sequence[str] | None = None, parts: Mapping[str, Part] = PAR
                 run_part(name, parts[name].command(machine, folder / name), folder / name, limit_s)
             )
             print(results[-1].row, flush=True)
+    signal.signal(signal.SIGTERM, previous_handler)
 
     report = "\n".join(summary(machine, results, folder))
     (folder / "summary.txt").write_text(f"{report}\n")

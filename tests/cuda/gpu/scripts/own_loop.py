@@ -58,8 +58,9 @@ elif args.parallel == "fsdp1":
     model = FullyShardedDataParallel(net, auto_wrap_policy=ModuleWrapPolicy([models.Block]), device_id=device)
 else:
     model = DistributedDataParallel(net)
-if args.compile and hardware.uses_stub():  # it runs no Triton kernels
-    model = torch.compile(model, backend="aot_eager")
+if args.compile and hardware.uses_stub():
+    # The stub runs no Triton kernels, and at a graph break Dynamo would trace its Python operators.
+    net.blocks = torch.compile(net.blocks, backend="aot_eager", fullgraph=True)
 elif args.compile:
     model = torch.compile(model, mode=args.compile)
 
