@@ -24,12 +24,19 @@ ENVIRONMENT = {
 
 @dataclass(frozen=True, slots=True)
 class StoredJob:
-    """A script that logs a line for each step and rank, and how to make it leave a checkpoint."""
+    """A script that logs a line for each step and rank, and how to make it leave a checkpoint.
+
+    Attributes:
+        archive: The file that holds the checkpoint.
+        outputs: The script's files that are stored with the checkpoint, as the job has left them.
+    """
 
     command: tuple[str, ...]
     saving_options: tuple[str, ...]
     saving_faults: tuple[str, ...] = ()
     saving_exit_code: int = 0
+    archive: str = "checkpoints.tar.gz"
+    outputs: tuple[str, ...] = ()
 
 
 _PERIODIC = ("--spares", "1", "--checkpoint-every", "70steps")
@@ -43,6 +50,10 @@ JOBS = {
         ("--spares", "0", "--max-restarts", "0", "--spare-timeout", "0.1"),
         ("rank=1,step=70,at=gate",),
         137,
+    ),
+    # The checkpoint has copies of shuffle buffers, and an undo log of the 20 steps that follow it.
+    "streaming": StoredJob(
+        ("streaming.py",), _PERIODIC, archive="streaming.tar.xz", outputs=("steps?.txt", "saves")
     ),
 }
 
@@ -69,7 +80,7 @@ def run(folder: Path, job: StoredJob, options: Sequence[str], faults: Sequence[s
 
 
 def _record(name: str, job: StoredJob) -> None:
-    """Leave the baseline's logs, a checkpoint and the run directory in the folder `name`."""
+    """Leave the baseline's logs, a checkpoint, the script's files and the run directory in the folder `name`."""
     folder = Path(name)
     folder.mkdir()
     script = Path(shutil.copy(job.command[0], folder))
@@ -78,11 +89,11 @@ def _record(name: str, job: StoredJob) -> None:
     subprocess.run(command, cwd=folder, env=os.environ | ENVIRONMENT, check=True, timeout=TIMEOUT_S)
     for rank in (0, 1):
         (folder / f"steps{rank}.txt").rename(folder / f"baseline{rank}.txt")
+    shutil.rmtree(folder / "saves", ignore_errors=True)
     code, console = run(folder, job, job.saving_options, job.saving_faults)
     print(console)
     assert code == job.saving_exit_code, code
-    for path in (script, *folder.glob("steps?.txt")):
-        path.unlink()
+    script.unlink()
 
 
 def logged_steps(folder: Path) -> list[list[str]]:
@@ -100,6 +111,8 @@ def record_resumed(path: Path) -> None:
     """
     logs = {}
     for name, job in JOBS.items():
+        if not Path(name).exists():  # it is not unpacked
+            continue
         shutil.copy(job.command[0], name)
         shutil.rmtree(Path(name, "run"), ignore_errors=True)
         code, console = run(Path(name), job, ("--spares", "0"), ())

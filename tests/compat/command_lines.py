@@ -158,10 +158,8 @@ def _fields(path: str, value: Any) -> Iterator[str]:
         yield f"{path} = {json.dumps(value)}"
 
 
-def _record(release: Path) -> None:
-    """Add the records that the release's folder lacks."""
-    path = release / OUTCOMES_FILE
-    outcomes = json.loads(path.read_text()) if path.exists() else {}
+def _add_outcomes(path: Path) -> None:
+    outcomes = json.loads(path.read_text())
     for line in LINES:
         if line not in outcomes:
             outcomes[line] = asdict(observe(line))
@@ -172,6 +170,12 @@ def _record(release: Path) -> None:
                     "the release neither ran nor refused this line: check that it supports this environment"
                 )
     path.write_text(json.dumps(outcomes, indent=1) + "\n")
+
+
+def _record(release: Path) -> None:
+    """Add the records that the release's folder lacks. Only releases up to 0.6.0 have command lines."""
+    if (release / OUTCOMES_FILE).exists():
+        _add_outcomes(release / OUTCOMES_FILE)
     if (release / "pod-templates").exists() and not (release / TEMPLATES_FILE).exists():
         (release / TEMPLATES_FILE).write_text("".join(f"{line}\n" for line in template_effects(release)))
 

@@ -1,6 +1,6 @@
 """List the public interface of the importable Keepstep, one item per line.
 
-Run as a script, it records a release: see README.md.
+The `interface.txt` of the releases up to 0.6.0 holds these lists.
 """
 
 from __future__ import annotations
@@ -70,13 +70,20 @@ LIVE_ROUTES = ("job", "status", "incidents", "incidents/1", "replicas", "clock")
 
 
 def unpack(release: str, folder: Path) -> Path:
-    """Copy a recorded release to `folder`, and extract its run directories and checkpoints there."""
+    """Copy a recorded release to `folder`, and extract its run directories and checkpoints there.
+
+    The `.tar.xz` archives have large contents, so only their own tests extract them.
+    """
     shutil.copytree(Path(__file__).parent / release, folder)
     for path in folder.glob("*.tar.gz"):
-        with tarfile.open(path) as archive:
-            archive.extraction_filter = getattr(tarfile, "data_filter", None)
-            archive.extractall(folder)
+        extract(path, folder)
     return folder
+
+
+def extract(path: Path, folder: Path) -> None:
+    with tarfile.open(path) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(folder)
 
 
 def cli(line: str) -> str:
@@ -219,15 +226,3 @@ def live(job_name: str) -> Iterator[str]:
             assert job.wait(TIMEOUT_S) == 0
         finally:
             job.terminate()
-
-
-if __name__ == "__main__":
-    items = {
-        *static(),
-        *live("example"),
-        *json_keys("finished", FINISHED_COMMANDS),
-        *json_keys("files", FILE_COMMANDS),
-        *json_keys("transparent", TRANSPARENT_COMMANDS),
-        *topologies(),
-    }
-    Path("interface.txt").write_text("".join(f"{item}\n" for item in sorted(items)))

@@ -16,6 +16,7 @@ import sys
 import sysconfig
 import tarfile
 import tempfile
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,7 +29,12 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 TIMEOUT_S = 1800
 COMMIT_FILE = "commit.txt"
-RECORDS = ("interface.txt", "*.tar.gz", "resumed-*.json", COMMIT_FILE, OUTCOMES_FILE, TEMPLATES_FILE)
+INTERFACE_FILE = "interface.txt"
+NETWORKS_FILE = "networks.txt"
+RECORDS = (
+    *("*.tar.?z", "resumed-*.json", COMMIT_FILE, NETWORKS_FILE, TEMPLATES_FILE),
+    *(INTERFACE_FILE, OUTCOMES_FILE),  # only releases up to 0.6.0 have these
+)
 PRIVATE_FILES = ("token*", "controller.json", "dashboard.port", "kernel.txt", "stacks.txt")
 # Arguments: the scratch directory, Python's prefix, its site-packages, its name, and then the command.
 _ENTER = """
@@ -42,6 +48,14 @@ ip link set lo up
 cd /srv/example
 shift 4
 exec env -i PATH=/srv/venv/bin:/usr/bin:/bin PYTHONPATH=/srv/keepstep HOME=/srv LANG=C.UTF-8 python "$@"
+"""
+# This depends on Keepstep's internals, so it uses the release's own test code.
+_RUN_THROUGH_KILLS = f"""
+from pathlib import Path
+from tests.compat import interface
+interface.TIMEOUT_S = {TIMEOUT_S}
+list(interface.live("example"))
+Path("{NETWORKS_FILE}").write_text("".join(line + "\\n" for line in sorted(interface.topologies())))
 """
 _WRITE_EXCLUSIONS = """
 from dataclasses import replace
@@ -65,6 +79,7 @@ ledger.append("note", {"text": "in the tail"})
 ledger.append_all([("note", {"text": "with another"}), ("note", {"text": "in one transaction"})])
 os._exit(0)
 """
+_WRITE_LEDGERS = "import runpy; runpy.run_path('/srv/ledgers.py', run_name='__main__')"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,6 +99,7 @@ SAMPLES = (
     StoredSample(
         archive="ledger-tail.tar.gz", since=[0, 6, 0], program=_WRITE_LEDGER_TAIL, folder="unmerged"
     ),
+    StoredSample(archive="ledgers.tar.xz", since=[0, 7, 0], program=_WRITE_LEDGERS, folder="ledgers"),
 )
 
 
@@ -93,11 +109,17 @@ def version_of(release: Path) -> list[int]:
 
 def releases() -> list[Path]:
     """Return the folders of the recorded releases, oldest first."""
-    return sorted((path.parent for path in HERE.glob("v*/interface.txt")), key=version_of)
+    return sorted((path.parent for path in HERE.glob(f"v*/{COMMIT_FILE}")), key=version_of)
+
+
+def releases_since(name: str) -> list[Path]:
+    """Return the folder of a release, such as `v0_7_0`, and those of the later ones."""
+    return [folder for folder in releases() if version_of(folder) >= version_of(Path(name))]
 
 
 def record(commit: str, release: Path, scratch: Path) -> None:
     """Run the code of `commit`, and add the records that the folder `release` lacks."""
+    scratch.chmod(0o755)  # the release's job tests run as an ordinary user
     work = scratch / "example"
     for name in ("keepstep", "python", "packages", "example"):
         (scratch / name).mkdir()
@@ -106,7 +128,8 @@ def record(commit: str, release: Path, scratch: Path) -> None:
     if (scratch / "keepstep/keepstep/native").exists():  # releases before 0.7.0 need no build
         build = [sys.executable, "-m", "keepstep.native.build"]
         subprocess.run(build, cwd=scratch / "keepstep", check=True, timeout=TIMEOUT_S)
-    shutil.copy(HERE / "command_lines.py", scratch)
+    for name in ("checkpoints.py", "command_lines.py", "ledgers.py"):
+        shutil.copy(HERE / name, scratch)
     is_new = release not in releases()
     if is_new:
         ignored = shutil.ignore_patterns(*RECORDS, "__pycache__")
@@ -119,7 +142,7 @@ def record(commit: str, release: Path, scratch: Path) -> None:
     for sample in SAMPLES:
         if version_of(release) >= sample.since and not (work / sample.archive).exists():
             subprocess.run(_python(scratch, "-c", sample.program), check=True, timeout=TIMEOUT_S)
-            pack(work / sample.archive, [sample.folder], private=[])
+            pack(work / sample.archive, [sample.folder], _machine_details(scratch))
     _run(scratch, "/srv/command_lines.py")
     (work / COMMIT_FILE).write_text(f"{commit}\n")
     release.mkdir(exist_ok=True)
@@ -133,9 +156,8 @@ def record(commit: str, release: Path, scratch: Path) -> None:
 def _record_jobs(scratch: Path, work: Path) -> None:
     policy = subprocess.check_output(_python(scratch, "-m", "keepstep", "policy", "show"), timeout=TIMEOUT_S)
     (work / "policy.toml").write_bytes(policy)
-    # These scripts depend on Keepstep's internals, so the release's own versions run.
-    _run(scratch, "/srv/keepstep/tests/compat/checkpoints.py")
-    _run(scratch, "/srv/keepstep/tests/compat/interface.py")
+    _run(scratch, "/srv/checkpoints.py")
+    subprocess.run(_python(scratch, "-c", _RUN_THROUGH_KILLS), check=True, timeout=TIMEOUT_S)
     line = "-m keepstep controller --bind 127.0.0.1:0 --run interrupted --job example train.py"
     with subprocess.Popen(_python(scratch, *line.split())) as controller:
         try:
@@ -145,13 +167,21 @@ def _record_jobs(scratch: Path, work: Path) -> None:
         finally:
             controller.kill()
     tokens = [path.read_text().strip() for path in work.rglob("token*")]
-    private = [*tokens, str(ROOT), str(scratch), sys.prefix]
+    private = [*tokens, *_machine_details(scratch)]
+    pack(work / "runs.tar.gz", ["run", "interrupted", "transparent-*/run"], private)
+    saved = defaultdict(list)
+    for name, job in JOBS.items():
+        saved[job.archive] += [f"{name}/{files}" for files in ("checkpoints", "baseline?.txt", *job.outputs)]
+    for archive, patterns in saved.items():
+        pack(work / archive, patterns, private)
+
+
+def _machine_details(scratch: Path) -> list[str]:
+    details = [str(ROOT), str(scratch), sys.prefix]
     # A shorter name occurs in binary data by chance.
     if len(socket.gethostname()) > len("localhost"):
-        private.append(socket.gethostname())
-    pack(work / "runs.tar.gz", ["run", "interrupted", "transparent-*/run"], private)
-    saved = [f"{job}/{name}" for job in JOBS for name in ("checkpoints", "baseline?.txt")]
-    pack(work / "checkpoints.tar.gz", saved, private)
+        details.append(socket.gethostname())
+    return details
 
 
 def pack(target: Path, patterns: Iterable[str], private: list[str]) -> None:
@@ -165,7 +195,7 @@ def pack(target: Path, patterns: Iterable[str], private: list[str]) -> None:
             sys.exit(f"{member.name} has a token, or this machine's name or paths: nothing was recorded")
         return member
 
-    with tarfile.open(target, "w:gz") as archive:
+    with tarfile.open(target, "w:xz" if target.suffix == ".xz" else "w:gz") as archive:
         for pattern in patterns:
             for path in sorted(target.parent.glob(pattern)):
                 archive.add(path, path.relative_to(target.parent), filter=checked)

@@ -20,8 +20,8 @@ from keepstep.transparent.checkpointing import header as headers
 from keepstep.transparent.checkpointing.identity import DESPITE_VARIABLE, IdentityObserver
 from keepstep.transparent.process.launch import Invocation
 from tests.compat import checkpoints
-from tests.compat.interface import cli, unpack
-from tests.compat.record import ROOT, releases
+from tests.compat.interface import cli, extract, unpack
+from tests.compat.record import ROOT, releases, releases_since
 from tests.support.needs import needs
 
 SAVED_STEP, KILLED_STEP = 70, 84
@@ -50,7 +50,7 @@ def stored_header(release: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[bytes
 @as_recorded
 @pytest.mark.integration
 @pytest.mark.timeout(checkpoints.TIMEOUT_S + 20)
-@pytest.mark.parametrize("name", checkpoints.JOBS)
+@pytest.mark.parametrize("name", ["model-aware", "transparent-ddp", "transparent-fsdp"])
 def test_stored_checkpoint_resumes_and_survives_a_kill(
     name: str, release: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -66,6 +66,38 @@ def test_stored_checkpoint_resumes_and_survives_a_kill(
     baseline = [(folder / f"baseline{rank}.txt").read_text().splitlines()[first:] for rank in (0, 1)]
     on_other_processors = [json.loads(path.read_text())[name] for path in release.glob("resumed-*.json")]
     assert checkpoints.logged_steps(folder) in (baseline, *on_other_processors), console
+    [incident] = json.loads(cli(f"incidents --run {folder / 'run'} --json"))
+    assert (incident["resolution"], incident["steps_lost"]) == ("rebuilt", 0), console
+
+
+@as_recorded
+@pytest.mark.integration
+@pytest.mark.timeout(checkpoints.TIMEOUT_S + 20)
+@pytest.mark.parametrize("release", [folder.name for folder in releases_since("v0_7_0")], indirect=True)
+def test_stored_undo_log_and_shuffle_buffers_are_used(release: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The script's files are those of step 90, and the checkpoint is from step 70."""
+    monkeypatch.setenv(DESPITE_VARIABLE, "versions")
+    folder, job = release / "streaming", checkpoints.JOBS["streaming"]
+    extract(release / job.archive, release)
+    shutil.copy(release / job.command[0], folder)
+    last_save = (folder / "saves/step-80/bias.txt").read_text()
+    options, fault = ("--spares", "1", "--preload", "torch"), f"rank=1,step={KILLED_STEP},at=gate"
+    code, console = checkpoints.run(folder, job, options, [fault])
+    assert code == 0, console
+    baseline = [(folder / f"baseline{rank}.txt").read_text().splitlines() for rank in (0, 1)]
+    assert checkpoints.logged_steps(folder) == baseline, console
+    assert (folder / "saves/step-80/bias.txt").read_text() == last_save
+
+    [aside] = folder.glob("checkpoints/set-aside/step-70-*")
+    for rank in (0, 1):
+        [tail] = aside.rglob(f"steps{rank}.txt.tail")
+        assert tail.read_text().splitlines() == baseline[rank][SAVED_STEP - 1 :]
+    assert [path.read_text() for path in aside.rglob("bias.txt")] == [last_save]
+
+    # Without the copies of the buffers, the resume and the recovery would each read the stream from its start.
+    logs = [path.read_text() for path in folder.glob("run/**/logs/worker-*.stderr")]
+    assert logs
+    assert "reading the slow sample" not in "".join([*logs, console])
     [incident] = json.loads(cli(f"incidents --run {folder / 'run'} --json"))
     assert (incident["resolution"], incident["steps_lost"]) == ("rebuilt", 0), console
 

@@ -57,9 +57,8 @@ REMEDIES = {
 @pytest.mark.integration
 @pytest.mark.parametrize("line", LINES)
 def test_line_does_what_it_did_in_each_release(line: str) -> None:
-    recorded = [
-        LineOutcome(**json.loads((folder / OUTCOMES_FILE).read_text())[line]) for folder in releases()
-    ]
+    files = [path for folder in releases() for path in folder.glob(OUTCOMES_FILE)]
+    recorded = [LineOutcome(**json.loads(path.read_text())[line]) for path in files]
     accepted = [outcome for outcome in recorded if outcome.exit_code == 0]
     today = observe(line)
     assert today == accepted[-1], today.console

@@ -16,7 +16,8 @@ from keepstep.ledger.exclusions import ExclusionRecord
 from keepstep.ledger.store import Ledger, LedgerReader
 from tests.compat import interface
 from tests.compat.interface import cli
-from tests.compat.released import RELEASES, assert_nothing_removed
+from tests.compat.record import NETWORKS_FILE
+from tests.compat.released import RELEASES, WITH_INTERFACE, assert_nothing_removed
 from tests.support.standalone_verifier import read_standalone
 
 pytestmark = pytest.mark.usefixtures("in_a_copy")
@@ -26,6 +27,7 @@ def since(release: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("in_a_copy", RELEASES[RELEASES.index(release) :], indirect=True)
 
 
+@pytest.mark.parametrize("in_a_copy", WITH_INTERFACE, indirect=True)
 def test_commands_flags_routes_and_python_names_remain() -> None:
     assert_nothing_removed("static", interface.static())
 
@@ -64,7 +66,10 @@ def test_released_transparent_run_directories_open() -> None:
 
 @since("v0_2_0")
 def test_released_topology_files_declare_the_same_network() -> None:
-    assert_nothing_removed("topology", interface.topologies())
+    if Path(NETWORKS_FILE).exists():
+        assert sorted(interface.topologies()) == Path(NETWORKS_FILE).read_text().splitlines()
+    else:
+        assert_nothing_removed("topology", interface.topologies())
 
 
 @since("v0_5_0")
