@@ -193,7 +193,9 @@ def test_stub_reports_a_write_by_keepstep(stub: Lane) -> None:
 
 @pytest.mark.parametrize("flags", [[], ["--noisy"]], ids=["sgd", "optimizer that draws"])
 def test_healthy_job_with_mirrors_equals_torchrun(tmp_path: Path, flags: list[str]) -> None:
-    check(tmp_path, JobDescription(SCRIPT, ["--steps", "8", *flags], spares=0, options=MIRRORED))
+    outcome = check(tmp_path, JobDescription(SCRIPT, ["--steps", "8", *flags], spares=0, options=MIRRORED))
+    assert "mirrors: 2 ranks" in outcome.console, outcome.describe()
+    assert "protection off" not in outcome.console, outcome.describe()
 
 
 def test_rank_is_rebuilt_from_its_mirror(tmp_path: Path) -> None:
@@ -254,4 +256,4 @@ def test_new_rank_does_not_repeat_the_masks_of_a_saved_one(lane: Lane, tmp_path:
     for ranks, steps in ((1, "4"), (2, "5")):
         job = lane.run((*MODEL_AWARE, "--show-state"), ranks=ranks, extra=["--steps", steps], options=saving)
         assert job.status == 0, job.output
-    assert len(set(re.findall(r"dropout state (\w+)", job.output))) == 2, job.output
+    assert len(set(re.findall(r"dropout state (\w+)", job.worker_log()))) == 2, job.worker_log()

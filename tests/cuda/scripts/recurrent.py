@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import sys
 import zlib
 from pathlib import Path
 
@@ -103,5 +104,5 @@ else:
 if args.show_state:
     from keepstep.worker.tensors import rng
 
-    print(f"dropout state {zlib.crc32(rng.rnn_state()[rng.RNN_BUFFER])}\n", end="", flush=True)
+    print(f"dropout state {zlib.crc32(rng.rnn_state()[rng.RNN_BUFFER])}", file=sys.stderr)
 dist.destroy_process_group()
