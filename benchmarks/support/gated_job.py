@@ -17,7 +17,7 @@ import psutil
 from benchmarks.support.common import ROOT
 from keepstep.tools.doctor.gpu.stuck_processes import abort_with_stacks
 from keepstep.tools.local_job import JobFailed, LaunchedJob
-from tests.support.job import free_port, read_ledger
+from tests.support.job import read_ledger
 
 SCRIPT = ROOT / "benchmarks" / "workloads" / "gpu_job.py"
 POLL_S = 0.05
@@ -55,8 +55,9 @@ class GatedJob:
         variables = VARIABLES | {"PYTHONPATH": os.pathsep.join(paths)}
         if flags is None:
             variables["KEEPSTEP_DISABLE"] = "1"
-            # With --standalone, torchrun would have to resolve the host's name.
-            flags = ("--rdzv-endpoint", f"127.0.0.1:{free_port()}")
+            variables["PET_LOCAL_ADDR"] = (
+                "127.0.0.1"  # torchrun would otherwise have to resolve the host's name
+            )
         self._job = LaunchedJob(
             SCRIPT,
             [str(folder), *arguments],
@@ -64,7 +65,7 @@ class GatedJob:
             spares=0,
             run_dir=folder / "run",
             environment=variables,
-            placement=flags,
+            placement=flags or (),
         )
 
     def __enter__(self) -> GatedJob:

@@ -44,7 +44,7 @@ class Vision:
     def __init__(self, *, tiny: bool) -> None:
         with torch.device("cuda"):
             network = gpu_models.resnet(16, (1, 1, 1, 1)) if tiny else gpu_models.resnet()
-        network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+        network.to(memory_format=torch.channels_last)
         self.model = nn.parallel.DistributedDataParallel(network)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01, momentum=0.9)
         images, pixels = (2, 32) if tiny else (384, 224)
