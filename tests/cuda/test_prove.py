@@ -65,10 +65,11 @@ def test_baselines_share_if_the_run_with_faults_must(lane, script, monkeypatch, 
     assert (" share " in output, result["shared_gpu"]) == ((True, LIMITS) if arguments else (False, None))
 
 
-def test_result_of_a_cpu_script_names_no_shared_gpu(lane, script, monkeypatch):
+def test_cpu_script_recovers_on_a_machine_with_a_gpu(lane, script, monkeypatch):
+    """Newer releases of PyTorch initialize CUDA in the first update, which a replacement's warm-up never runs."""
     show_gpus(1, monkeypatch)
     code, result, output = prove("--kill=rank=1,step=4", script, "shared", "cpu")
-    assert (code, result["shared_gpu"]) == (0, None) and LIMITS not in output, output
+    assert (code, result["identical"], result["equals_torchrun"]) == (0, True, True), output
 
 
 def test_replicas_shares_one_gpu(lane, script, monkeypatch):

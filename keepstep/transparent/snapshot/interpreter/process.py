@@ -26,6 +26,7 @@ BOOKKEEPING = "keepstep.bookkeeping"
 SETUP_ENVIRONMENT = "<environment of the setup>"
 _TRAINING_ENVIRONMENT = "<environment of training>"
 _LIBRARY_VALUES = "<values of libraries>"
+_CUDA_RANDOM = "<torch.cuda.random>"
 _RNN_DROPOUT = "<RNN dropout>"
 _UNKNOWN_HOOKS = 1 << 30  # more than the process that wrote a snapshot without the counter has registered
 
@@ -76,7 +77,7 @@ class ProcessState:
             bookkeeping["hook id"] = torch.utils.hooks.RemovableHandle.next_id
             bookkeeping["compiler"] = self.compiler.capture()
             if torch.cuda.is_initialized():
-                state["<torch.cuda.random>"] = to_bytes(torch.cuda.get_rng_state())
+                state[_CUDA_RANDOM] = to_bytes(torch.cuda.get_rng_state())
                 if rnn := _rng().rnn_state():
                     state[_RNN_DROPOUT] = rnn
             if captures := graph_captures():
@@ -101,7 +102,7 @@ class ProcessState:
             self.compiler.restore(values["compiler"])
         elif "torch" in sys.modules:
             sys.modules["torch"].utils.hooks.RemovableHandle.next_id += _UNKNOWN_HOOKS
-        if (data := state.get("<torch.cuda.random>")) is not None:
+        if (data := state.get(_CUDA_RANDOM)) is not None:
             _rng().restore_device(from_bytes("torch.uint8", (len(data),), data), state.get(_RNN_DROPOUT, {}))
         if (released := state.get("<environment>")) is not None:
             assert self._environment is not None
@@ -123,6 +124,10 @@ class ProcessState:
             return build(only_child(image.table[key]))
 
         self._environment.restore(stored(SETUP_ENVIRONMENT), stored(_TRAINING_ENVIRONMENT))
+        # The first update initializes CUDA even in a job on CPUs, and a warm-up ends before it. The snapshot then
+        # refers to functions that `torch.cuda` has only afterwards.
+        if _CUDA_RANDOM in roots and (torch := sys.modules.get("torch")) and torch.cuda.is_available():
+            torch.cuda.init()
         # A library's variable that has changed since is adopted, and its restore comes later.
         if (values := stored(_LIBRARY_VALUES)) is not None:
             self.library_values = library_values.restore(values)
