@@ -24,7 +24,7 @@ from keepstep.exit_codes import EXIT_DIFFERENT, EXIT_FAULT_NOT_INJECTED, EXIT_ID
 from keepstep.launcher.tracebacks import REPEATED
 from keepstep.system.gpu_sharing import LIMITS
 from keepstep.system.paths import exists
-from keepstep.tools.local_job import GpuSharing, JobFailed, LaunchedJob, read_notes
+from keepstep.tools.local_job import GpuSharing, JobFailed, LaunchedJob
 from keepstep.tools.prove.compare import (
     Death,
     RunDifference,
@@ -152,7 +152,6 @@ class FinishedRun:
     seconds: float
     incidents: list[dict[str, Any]]
     last_output: str
-    uses_gpus: bool = False
 
 
 def run_proof(request: ProofRequest, folder: Path, view: ProveView) -> Proof:
@@ -163,7 +162,7 @@ def run_proof(request: ProofRequest, folder: Path, view: ProveView) -> Proof:
     first, second = (run.record for run in baselines)
     proof = Proof(steps=first.steps, injections=[Injection(fault=fault) for fault in request.faults])
     proof.stopped_early = bool(first.past_limit)
-    proof.has_shared_gpus = request.sharing is not None and baselines[0].uses_gpus
+    proof.has_shared_gpus = request.sharing is not None
     difference = _compare(first, second)
     if difference is not None:
         proof.deterministic = False
@@ -333,7 +332,6 @@ def _run(
             seconds=time.monotonic() - started_s,
             incidents=job.incidents() if exists(ledger) else [],
             last_output=ending or job.last_output(),
-            uses_gpus=bool(read_notes(run_dir, "uses_gpus")),
         )
 
 
