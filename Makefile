@@ -464,8 +464,8 @@ bench-peers: python-3.13
 	$(COMPARISON_VENV)/bin/python benchmarks/peers.py --long-steps $(PEERS_FLAGS) || status=1; \
 	exit $$status
 
-record-release: venv
-	$(RUN)/python -m tests.compat.record "$(COMMIT)" "$(VERSION)"
+record-release: python-3.11
+	PYTHONPATH="$(CURDIR)" $(OLDEST_PYTHON) -m tests.compat.record "$(COMMIT)" "$(VERSION)"
 
 clean:
 	rm -rf build .pytest_cache .mypy_cache .ruff_cache .hypothesis
