@@ -259,24 +259,24 @@ TABLES = {
 }
 
 
-def _compared(system: str, *, has_run_on_gpus: bool) -> str:
+def _compared(system: str, *, has_run_on_gpus: str) -> str:
     """Return the format string of a system's cells under README_HEADER, over the figures of peers.py."""
     cells = (
         f"{{{system}_lines:.0f}}",
         f"{{{system}_kill_s:.1f}} s",
         f"{{{system}_recomputed:.0f}}",
         f"{{finish_ratio_{system}:.2f}}×",
-        "Yes" if has_run_on_gpus else "**No**",
+        has_run_on_gpus,
     )
     return " | ".join(cells)
 
 
 HEADLINES = {
-    "Keepstep, transparent": _compared("keepstep_transparent", has_run_on_gpus=False),
-    "Keepstep, model-aware": _compared("keepstep", has_run_on_gpus=False),
-    "torchrun with checkpoints": _compared("torchrun", has_run_on_gpus=True),
-    "torchft with a spare": _compared("torchft", has_run_on_gpus=True),
-    "NVRx in-job restart": _compared("nvrx", has_run_on_gpus=True),
+    "Keepstep, transparent": _compared("keepstep_transparent", has_run_on_gpus="**On one**"),
+    "Keepstep, model-aware": _compared("keepstep", has_run_on_gpus="**On one**"),
+    "torchrun with checkpoints": _compared("torchrun", has_run_on_gpus="Yes"),
+    "torchft with a spare": _compared("torchft", has_run_on_gpus="Yes"),
+    "NVRx in-job restart": _compared("nvrx", has_run_on_gpus="Yes"),
 }
 README_HEADER = (
     "| System | Lines to change | A kill costs | Steps lost | Whole run | Has run on GPUs |",
