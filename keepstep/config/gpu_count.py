@@ -16,7 +16,7 @@ from keepstep.core.devices import OTHER_VENDORS_DEVICES
 from keepstep.core.text import counted
 from keepstep.errors import UsageError
 from keepstep.inputs.messages import warn
-from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE, loopback_variables, must_share
+from keepstep.platforms.gpu_sharing import SHARED_GPUS_VARIABLE, loopback_variables, must_share
 
 DEV = Path("/dev")
 DRIVER = "libcuda.so.1"

@@ -52,7 +52,7 @@ from keepstep.ledger.exclusions import ExclusionRecord
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.status import live_status
 from keepstep.ledger.store import Ledger
-from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE
+from keepstep.platforms.gpu_sharing import SHARED_GPUS_VARIABLE
 from keepstep.wire.messages import AgentHello, Answer, JobSpec
 
 

@@ -67,8 +67,8 @@ from keepstep.launcher.signals import handling_signals
 from keepstep.ledger.rundir import RunDirectory, new_token, refresh_names
 from keepstep.ledger.signing import HeadRecorder
 from keepstep.ledger.store import Ledger
+from keepstep.platforms.gpu_sharing import SHARED_GPUS_VARIABLE, describe_sharing
 from keepstep.platforms.slurm.preemption import Slurm
-from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE, describe_sharing
 from keepstep.system.paths import exists
 from keepstep.wire.messages import JobSpec
 from keepstep.wire.transport.auth import read_token, view_token

@@ -9,7 +9,7 @@ from keepstep.agent.workers.environment import command_line
 from keepstep.config.options import RunOptions
 from keepstep.config.settings import DEFAULT_SIGNALS
 from keepstep.errors import UsageError
-from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE, torchrun_arguments
+from keepstep.platforms.gpu_sharing import SHARED_GPUS_VARIABLE, torchrun_arguments
 
 
 def torchrun_command(options: RunOptions) -> list[str]:

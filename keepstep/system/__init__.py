@@ -4,7 +4,6 @@ Start with `event_loop.py`, on which controllers and agents run. `subprocesses.p
 `host_memory.py` reads the free memory, `process_start.py` start times, and `attributes.py` the script's objects.
 `mounts.py` resolves paths, and `code_origin.py` tells the script's source files from those of libraries.
 `paths.py` says whether a file exists, without hiding errors of the storage.
-`gpu_sharing.py` has the variables with which ranks share a GPU.
 
 Tests: `tests/unit/system/`.
 """

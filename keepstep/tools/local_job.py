@@ -33,7 +33,7 @@ from keepstep.launcher.tracebacks import last_lines
 from keepstep.ledger.incidents import read_incidents
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
-from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE
+from keepstep.platforms.gpu_sharing import SHARED_GPUS_VARIABLE
 from keepstep.system.paths import is_file
 from keepstep.wire.memory.shared_memory import WorkerSegment, segment_path
 from keepstep.wire.memory.standstill import StandstillWait

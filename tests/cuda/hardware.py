@@ -8,7 +8,7 @@ import os
 import pytest
 
 from keepstep.core.devices import visible_devices
-from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE, loopback_variables
+from keepstep.platforms.gpu_sharing import SHARED_GPUS_VARIABLE, loopback_variables
 from tests.cuda.stub import build
 
 GPUS_NEEDED = 5  # four ranks and a spare

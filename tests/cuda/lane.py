@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from keepstep.system.gpu_sharing import slot_variables
+from keepstep.platforms.gpu_sharing import slot_variables
 from tests.cuda import hardware
 from tests.integration import jobs
 from tests.integration.jobs import FinishedJob

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.system.gpu_sharing import LIMITS
+from keepstep.platforms.gpu_sharing import LIMITS
 from keepstep.tools.local_job import read_notes
 from tests.cuda.lane import Lane
 from tests.cuda.test_prove import show_gpus

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.system.gpu_sharing import LIMITS
+from keepstep.platforms.gpu_sharing import LIMITS
 from keepstep.tools.doctor.gpu.gpu_plan import CHECKS, GpuTestPlan
 from tests.cuda import hardware
 from tests.cuda.lane import Lane

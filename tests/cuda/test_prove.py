@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.system.gpu_sharing import LIMITS
+from keepstep.platforms.gpu_sharing import LIMITS
 from tests.cuda import hardware
 from tests.integration.jobs import keepstep
 from tests.integration.operations.test_prove import prove, prove_noisy

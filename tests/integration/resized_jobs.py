@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from keepstep.client.step_reports import RunReports
-from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE, torchrun_arguments
+from keepstep.platforms.gpu_sharing import SHARED_GPUS_VARIABLE, torchrun_arguments
 from tests.integration import jobs
 
 SCRIPT = str(jobs.SCRIPT.with_name("resizable.py"))

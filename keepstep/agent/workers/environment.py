@@ -23,8 +23,8 @@ from keepstep.core.launch import (
 from keepstep.core.types import ScriptSaves
 from keepstep.errors import UsageError
 from keepstep.inputs.placement_variables import node_numbers
+from keepstep.platforms.gpu_sharing import SHARED_GPUS_VARIABLE, slot_variables
 from keepstep.platforms.scheduler_variables import SCHEDULER_VARIABLE, SchedulerVariables
-from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE, slot_variables
 from keepstep.wire.messages import JobSpec
 from keepstep.wire.transport.tls import TlsFiles
 

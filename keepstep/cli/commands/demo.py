@@ -57,7 +57,7 @@ def demo(
 def show_outcome(console: Console, outcome: DemoOutcome, chart: Path | None) -> None:
     from keepstep.client.views.console import Table, Text
     from keepstep.client.views.status import overhead_line
-    from keepstep.system.gpu_sharing import LIMITS
+    from keepstep.platforms.gpu_sharing import LIMITS
 
     table = Table(
         title="recovery phases", title_justify="left", box=None, padding=(0, 2, 0, 0), show_header=False

@@ -36,7 +36,7 @@ from keepstep.core.state.incident_text import exactness
 from keepstep.errors import UsageError
 from keepstep.ledger.incidents import PHASES
 from keepstep.ledger.rundir import RunDirectory
-from keepstep.system.gpu_sharing import LIMITS
+from keepstep.platforms.gpu_sharing import LIMITS
 from keepstep.system.paths import is_file
 from keepstep.tools.demo.charts import IncidentMark, draw_comparison
 from keepstep.tools.demo.view import DemoView

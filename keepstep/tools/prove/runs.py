@@ -22,7 +22,7 @@ from keepstep.errors import KeepstepError
 from keepstep.escaping import for_log
 from keepstep.exit_codes import EXIT_DIFFERENT, EXIT_FAULT_NOT_INJECTED, EXIT_IDENTICAL, EXIT_NONDETERMINISTIC
 from keepstep.launcher.tracebacks import REPEATED
-from keepstep.system.gpu_sharing import LIMITS
+from keepstep.platforms.gpu_sharing import LIMITS
 from keepstep.system.paths import exists
 from keepstep.tools.local_job import GpuSharing, JobFailed, LaunchedJob
 from keepstep.tools.prove.compare import (

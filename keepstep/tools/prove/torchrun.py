@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 
 from keepstep.core.worker.standstill import LONG_QUIET_S
-from keepstep.system.gpu_sharing import torchrun_arguments
+from keepstep.platforms.gpu_sharing import torchrun_arguments
 from keepstep.tools.local_job import END_GRACE_S, POLL_S, JobFailed, starting
 from keepstep.tools.prove.record import RunRecord
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from keepstep.agent.logs.redact import Redactor
-from keepstep.system.gpu_sharing import LIMITS
+from keepstep.platforms.gpu_sharing import LIMITS
 from keepstep.tools.doctor.gpu.gpu_archive import write_archive
 from tests.cuda import hardware
 from tests.cuda.gpu.parts import PARTS, Machine, Part

@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 
 from keepstep.ledger.rundir import RunDirectory
-from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE, torchrun_arguments
+from keepstep.platforms.gpu_sharing import SHARED_GPUS_VARIABLE, torchrun_arguments
 from tests.support.job import KEEPSTEP, spawn
 from tests.support.stuck_jobs import processes_with
 from tests.support.waiting import wait_until

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from keepstep.system.gpu_sharing import LIMITS
+from keepstep.platforms.gpu_sharing import LIMITS
 from keepstep.tools.doctor.gpu import gpu_schedule
 from keepstep.tools.doctor.gpu.gpu_nodes import GpuTestNodes
 from keepstep.tools.doctor.gpu.gpu_plan import CHECKS, MIGRATION_JOB, GpuTestPlan

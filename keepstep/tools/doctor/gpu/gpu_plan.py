@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from keepstep.system.gpu_sharing import must_share
+from keepstep.platforms.gpu_sharing import must_share
 
 MIN_RANKS = 2
 HSDP_RANKS = 4  # two replicas of two shards

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from keepstep.core.text import counted
 from keepstep.errors import KeepstepError
-from keepstep.system.gpu_sharing import LIMITS
+from keepstep.platforms.gpu_sharing import LIMITS
 from keepstep.system.host_memory import read_host_memory
 from keepstep.tools.doctor.gpu import gpu_results, node_results
 from keepstep.tools.doctor.gpu.gpu_nodes import FabricError, GpuTestNodes

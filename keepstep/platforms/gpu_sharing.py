@@ -3,7 +3,7 @@
 NCCL rejects two ranks on one GPU of one host. So each slot claims to be a host of its own, and NCCL connects the
 ranks through the network. CUDA lists no GPU twice, so each worker sees only its own, as `cuda:0`.
 
-As a program, `python -m keepstep.system.gpu_sharing GPUS COMMAND...` sets the variables of one of torchrun's workers,
+As a program, `python -m keepstep.platforms.gpu_sharing GPUS COMMAND...` sets the variables of one of torchrun's workers,
 and then becomes its command.
 """
 
@@ -52,7 +52,7 @@ def loopback_variables(environ: Mapping[str, str]) -> dict[str, str]:
 
 def torchrun_arguments(gpus: int, command: Sequence[str]) -> list[str]:
     """Return torchrun's last arguments for workers that share `gpus` and run `command`, a program with its arguments."""
-    return ["--no-python", sys.executable, "-m", "keepstep.system.gpu_sharing", str(gpus), *command]
+    return ["--no-python", sys.executable, "-m", "keepstep.platforms.gpu_sharing", str(gpus), *command]
 
 
 def main() -> None:

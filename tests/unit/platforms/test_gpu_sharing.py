@@ -14,7 +14,7 @@ from keepstep.agent.workers.environment import spare_server_environment, worker_
 from keepstep.config import gpu_count
 from keepstep.config.options import resolve_run_options
 from keepstep.launcher.torchrun import torchrun_command
-from keepstep.system.gpu_sharing import SHARED_GPUS_VARIABLE, torchrun_arguments
+from keepstep.platforms.gpu_sharing import SHARED_GPUS_VARIABLE, torchrun_arguments
 from tests.unit.agent.test_config_and_environment import PLACE, spec
 
 SHARING = {"share_gpus": "yes", "nproc_per_node": "2", "spares": "1"}
