@@ -67,7 +67,7 @@ KUBERNETES ?= build/kubernetes
 WITH_KUBERNETES = PATH="$(abspath $(KUBERNETES))/bin:$$PATH"
 SLURM_TESTS := tests/schedulers/slurm tests/integration/cluster/test_slurm.py tests/integration/cluster/test_srun.py \
 	tests/integration/operations/test_advice.py::test_advice_under_srun
-BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control large_job scaling replica_check cuda_path transparent step_cost doctor_cost clocks localise collector sharded dashboard optimizations
+BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control large_job scaling replica_check cuda_path transparent step_cost clocks localise collector sharded dashboard optimizations
 # torchft has no build for a later Python than 3.13, and all compared systems must run under the same one.
 COMPARISON_VENV := build/venv-comparison
 
@@ -77,7 +77,7 @@ PLAIN_LANES := slow recovery cluster operations compat chaos transparent suites 
 # SUITE restricts a lane to any of the suites gate, promises and extended, and PART=K/N to one of N parts.
 SELECTION = $(addprefix --suite=,$(SUITE)) $(addprefix --part=,$(PART)) $(TEST_FLAGS)
 # The extended suite. Split a share that takes more than 25 minutes on two slow cores.
-SHARES := 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27 28
+SHARES := 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27 28 29 30
 SHARE_1 := test-recovery test-compat PART=1/2
 SHARE_2 := test-recovery test-compat PART=2/2
 SHARE_3 := test-cluster test-operations test-chaos
@@ -106,6 +106,10 @@ SHARE_25 := test-nfs
 SHARE_26 := test-slow
 SHARE_27 := test-without-extension
 SHARE_28 := test-stored test-python-3.11 test-python-3.15
+# These rehearse `make test-gpu` on the stub. Its other parts have tests in the CUDA lane.
+ON_ONE_STUB_GPU = venv-cuda test-gpu GPU_PYTHON=$(CUDA_VENV)/bin/python KEEPSTEP_TEST_CUDA=stub
+SHARE_29 := $(ON_ONE_STUB_GPU) GPU_PARTS=recipes
+SHARE_30 := $(ON_ONE_STUB_GPU) GPU_PARTS="faults large"
 JUNIT := build/junit
 # Arguments: the name of the JUnit file, the lanes, the number of processes.
 RUN_LANES = $(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests $(addprefix --lane=,$(2)) \

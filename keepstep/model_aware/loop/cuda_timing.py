@@ -1,4 +1,4 @@
-"""Measure a GPU's compute time per step, excluding waits for other ranks. Never run on a real GPU.
+"""Measure a GPU's compute time per step, excluding waits for other ranks.
 
 The host runs ahead of the GPU, so its clock measures neither. Instead, CUDA events are recorded before and
 after each wait; between them the stream had no work of its own. All events are on the script's compute
