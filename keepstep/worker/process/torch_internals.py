@@ -275,7 +275,7 @@ NAMES_CHECKED_BY_TESTS: dict[str, str] = {
         "_set_fp32_precision_setter _len_torch_dispatch_stack _set_default_dtype _set_grad_enabled "
         "_storage_address _construct_storage_from_data_pointer"
     ),
-    "torch._C._VariableFunctions": "_foreach_zero_",
+    "torch._C._VariableFunctions": "_foreach_zero_ _cudnn_init_dropout_state",
     "torch._C._functions.AccumulateGrad": "_sequence_nr",
     "torch._dynamo.eval_frame": "_debug_get_cache_entry_list _orig_mod _stance",
     "torch._dynamo.pgo": "_CODE_STATE",

@@ -203,4 +203,4 @@ def _name_layers() -> str | None:
 def _has_dropout(module: nn.Module) -> bool:
     if not isinstance(module, nn.RNNBase) or not module.dropout:
         return False
-    return any(weight is not None and weight.is_cuda for weight in module._flat_weights)
+    return any(weight.is_cuda for weight in module.parameters())

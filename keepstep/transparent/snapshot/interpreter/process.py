@@ -79,7 +79,8 @@ class ProcessState:
             if torch.cuda.is_initialized():
                 state[_CUDA_RANDOM] = to_bytes(torch.cuda.get_rng_state())
                 if rnn := _rng().rnn_state():
-                    state[_RNN_DROPOUT] = rnn
+                    # cuDNN does not promise to initialize every byte. A real difference shows in a drill's steps.
+                    state[_RNN_DROPOUT] = Scope(BOOKKEEPING, rnn)
             if captures := graph_captures():
                 state["<CUDA graphs>"] = captures
         state["<bookkeeping>"] = Scope(BOOKKEEPING, bookkeeping)
@@ -103,7 +104,8 @@ class ProcessState:
         elif "torch" in sys.modules:
             sys.modules["torch"].utils.hooks.RemovableHandle.next_id += _UNKNOWN_HOOKS
         if (data := state.get(_CUDA_RANDOM)) is not None:
-            _rng().restore_device(from_bytes("torch.uint8", (len(data),), data), state.get(_RNN_DROPOUT, {}))
+            rnn = state[_RNN_DROPOUT].values if _RNN_DROPOUT in state else {}
+            _rng().restore_device(from_bytes("torch.uint8", (len(data),), data), rnn)
         if (released := state.get("<environment>")) is not None:
             assert self._environment is not None
             self._environment.restore_released(*released)
