@@ -18,7 +18,7 @@ CLOCKS = "clocks"  # the key of the snapshot's `ClockReading` in `contents`
 # The version of the header, the record and the pages of a snapshot. Raise it once in each release that writes
 # something that the previous release cannot read. Earlier formats stay readable: see tests/compat.
 # Release 0.4.0 wrote 2 although 0.3.0 cannot read its pages, so a reader must not tell those two apart by this number.
-FORMAT = 5
+FORMAT = 6
 
 _SIGNATURE_BYTES = 32
 _MAGIC = b"KSC"
