@@ -22,7 +22,7 @@ NOT_FROM_TORCH = {
     *("_DummyThread", "_config", "_exit", "_fields", "_reader", "_registry", "_run_exitfuncs"),
     *("_run_module_as_main", "_rand", "_getframe", "_Environ", "_interactive_cache", "_current_exceptions"),
     *("_inheriting", "_keepstep", "_reduce", "_batches", "_own_rank", "_identity", "_segment"),
-    *("_replace", "_bit_generator", "_is_gil_enabled", "_inst"),
+    *("_replace", "_bit_generator", "_is_gil_enabled", "_inst", "_current_frames"),
     *("_backend_options", "_fabric", "_group", "_request", "_store", "_uses_pair_communicator"),
     *("_launching", "_rendezvous"),
     # Accelerate and torchdata
