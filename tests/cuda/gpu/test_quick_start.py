@@ -26,8 +26,9 @@ def test_quick_start_is_verified_and_survives_a_kill(tmp_path: Path) -> None:
         script = script.replace("8192, 16, 64", "8192, 1, 64").replace("1024", "64")
     (tmp_path / "train.py").write_text(script)
     command = shlex.split(re.search(r"(?m)^keepstep run .*--share-gpus.*", section)[0], comments=True)
-    # Only the flag may cause the sharing.
-    variables = {name: value for name, value in os.environ.items() if not re.match("KEEPSTEP_|NCCL_", name)}
+    # Only the flag may cause the sharing, and workers start as in a user's job.
+    lane_only = re.compile("KEEPSTEP_|NCCL_|TEST_PREFORK_")
+    variables = {name: value for name, value in os.environ.items() if not lane_only.match(name)}
     jobs = {}
     for name, disabled in {"torchrun": "1", "protected": "0"}.items():
         jobs[name] = Job(tmp_path / name, tmp_path / f"{name}.console.txt", 2 * TIMEOUT_S)
@@ -43,5 +44,6 @@ def test_quick_start_is_verified_and_survives_a_kill(tmp_path: Path) -> None:
             started.process.terminate()
             started.process.wait(TIMEOUT_S)
     assert re.search(r"0 steps lost, \d recomputed, exact", job.output), job.output
+    assert "are not forked" not in job.output, job.output
     assert ("workers share 1 GPU" in job.output) == hardware.shares_gpu(), job.output
     assert re.search(r"the last loss is [\d.]+", job.output)[0] in baseline.output
