@@ -45,7 +45,8 @@ class PytestPart:
     is_alone: bool = False
 
     def command(self, machine: Machine, folder: Path) -> list[str]:
-        processes = 0 if self.is_alone else machine.test_processes()
+        # Never 0: the process that writes the results must keep its user, and outlive a test's timeout.
+        processes = 1 if self.is_alone else machine.test_processes()
         return [
             *(sys.executable, "-m", "pytest", *self.arguments, "-m", "not needs_stub and not several_gpus"),
             *(
