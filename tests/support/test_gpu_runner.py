@@ -51,6 +51,14 @@ def test_run_goes_on_after_failed_parts(run, tmp_path, capsys):
     assert "cannot show NVLink" in files["summary.txt"]
 
 
+@pytest.mark.slow
+def test_interrupted_run_names_its_unfinished_parts(run, monkeypatch, capsys):
+    stops_runner = CodePart("import os, time; time.sleep(2); os.kill(os.getppid(), 15); time.sleep(100)")
+    monkeypatch.setitem(PARTS, "stops", stops_runner)
+    assert run("stops", "passes") == 1
+    assert capsys.readouterr().out.splitlines()[-2:] == ["stops    INTERRUPTED", "passes   INTERRUPTED"]
+
+
 def test_chosen_part_runs_alone(run):
     assert run("passes") == 0
 

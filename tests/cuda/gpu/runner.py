@@ -180,7 +180,8 @@ def main(arguments: Sequence[str] | None = None, parts: Mapping[str, Part] = PAR
             print(results[-1].row, flush=True)
     signal.signal(signal.SIGTERM, previous_handler)
 
-    report = "\n".join(summary(machine, results, folder))
+    unfinished = [f"{name:8} INTERRUPTED" for name in names[len(results) :]]
+    report = "\n".join([*summary(machine, results, folder), *unfinished])
     (folder / "summary.txt").write_text(f"{report}\n")
     redactor = Redactor()
     redactor.learn(os.environ)
