@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from keepstep.core.devices import OTHER_VENDORS_DEVICES
+from keepstep.core.launch import VIRTUAL_RANK_VARIABLE
 from keepstep.core.text import counted
 from keepstep.errors import UsageError
 from keepstep.inputs.messages import warn
@@ -88,7 +89,7 @@ def sharing_variables(slots: int, environ: Mapping[str, str], *, is_alone: bool)
     gpus = visible_gpus()
     if not must_share(slots, gpus):
         return {}
-    variables = {SHARED_GPUS_VARIABLE: str(gpus), "KEEPSTEP_LOCAL_RANK_IS_VIRTUAL": "1"}
+    variables = {SHARED_GPUS_VARIABLE: str(gpus), VIRTUAL_RANK_VARIABLE: "1"}
     return variables | loopback_variables(environ) if is_alone else variables
 
 

@@ -22,7 +22,7 @@ from keepstep.config.health import DEFAULT_SOURCES, SourceOptions, resolve_sourc
 from keepstep.config.network import NetworkOptions, resolve_network
 from keepstep.config.node_rank import find_node_rank
 from keepstep.config.policy_file import read_policy
-from keepstep.config.script_check import Launch, check_script
+from keepstep.config.script_check import check_script
 from keepstep.config.settings import (
     DEFAULT_SIGNALS,
     FAILURE_GRACE_S,
@@ -35,6 +35,7 @@ from keepstep.config.settings import (
 from keepstep.config.telemetry import Telemetry, resolve_metrics, resolve_telemetry
 from keepstep.config.torchrun_flags import exported, ranks_filter
 from keepstep.core.checkpoints.types import CheckpointSpec
+from keepstep.core.launch import Launch
 from keepstep.core.origin import SUBMIT_KUBERNETES, SUBMIT_SLURM, JobOrigin
 from keepstep.core.policy.rules import Policy
 from keepstep.core.text import counted

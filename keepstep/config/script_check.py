@@ -10,12 +10,11 @@ import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from importlib.machinery import PathFinder, all_suffixes
 from pathlib import Path
-from typing import Literal
 
+from keepstep.core.launch import Launch
 from keepstep.errors import UsageError
 from keepstep.system.paths import exists, is_dir, is_file
 
-Launch = Literal["script", "module", "program"]
 LAUNCHERS = ("torchrun", "accelerate", "deepspeed", "trl", "fabric")
 _MAX_HEAD_BYTES = 256
 _ELF = b"\x7fELF"

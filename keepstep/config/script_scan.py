@@ -13,7 +13,8 @@ import warnings
 from collections.abc import Iterable
 from pathlib import Path
 
-from keepstep.config.script_check import LAUNCHERS, Launch, first_line
+from keepstep.config.script_check import LAUNCHERS, first_line
+from keepstep.core.launch import Launch
 from keepstep.system.paths import is_file
 
 MAX_SCRIPT_BYTES = 4 << 20

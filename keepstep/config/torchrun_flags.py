@@ -11,6 +11,7 @@ import socket
 from collections.abc import Iterable, Mapping
 
 from keepstep.config.parsers import integer, yes_or_no
+from keepstep.core.launch import VIRTUAL_RANK_VARIABLE
 from keepstep.errors import UsageError
 
 # Ignored flags, each with the reason shown in its warning.
@@ -84,7 +85,7 @@ def exported(
         "TORCHELASTIC_SIGNALS_TO_HANDLE": ",".join(one.name for one in signals),
     }
     if given.get("virtual_local_rank") is not None:
-        found["KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"] = "1"
+        found[VIRTUAL_RANK_VARIABLE] = "1"
     return found
 
 

@@ -1,6 +1,6 @@
 """The modes, environment variables and log lines by which a starting worker and the daemons inform each other."""
 
-from typing import Final
+from typing import Final, Literal
 
 MODEL_AWARE: Final = "model-aware"  # the script calls `keepstep.init()`
 TRANSPARENT: Final = "transparent"  # the script calls `init_process_group` itself
@@ -18,6 +18,11 @@ MLFLOW_RUNS_VARIABLE = "KEEPSTEP_MLFLOW_RUNS"
 IDENTITY_PIPE_VARIABLE = "KEEPSTEP_IDENTITY_PIPE"  # where a prestarted process learns which worker it is
 # Passes `SchedulerVariables.strides`, as JSON, to the processes that do not know their rank yet.
 NODE_STRIDES_VARIABLE = "KEEPSTEP_NODE_STRIDES"
+VIRTUAL_RANK_VARIABLE = (
+    "KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"  # set if each worker sees only its own GPU, as cuda:0
+)
+
+Launch = Literal["script", "module", "program"]  # how a worker's command is run
 
 # A line in the logs of a replacement in transparent mode. The console does not show what precedes it.
 WARM_UP_ENDED = b"keepstep: the warm-up has ended"

@@ -67,7 +67,7 @@ from keepstep.launcher.signals import handling_signals
 from keepstep.ledger.rundir import RunDirectory, new_token, refresh_names
 from keepstep.ledger.signing import HeadRecorder
 from keepstep.ledger.store import Ledger
-from keepstep.platforms.gpu_sharing import SHARED_GPUS_VARIABLE, describe_sharing
+from keepstep.platforms.gpu_sharing import LIMITS, SHARED_GPUS_VARIABLE, describe_sharing
 from keepstep.platforms.slurm.preemption import Slurm
 from keepstep.system.paths import exists
 from keepstep.wire.messages import JobSpec
@@ -397,7 +397,7 @@ class _Job:
         name = node.name or "node0"
         log_line = self.terminal.log_line
         if shared_gpus := self._options.env.get(SHARED_GPUS_VARIABLE):
-            log_line(describe_sharing(node.slots, int(shared_gpus)))
+            log_line(f"{describe_sharing(f'{node.slots} workers', int(shared_gpus))} {LIMITS}")
         await asyncio.to_thread(
             gpu_count.warn_of_shortage, node.slots, log_line, may_share=node.may_share_gpus
         )

@@ -8,6 +8,7 @@ import sys
 from keepstep.agent.workers.environment import command_line
 from keepstep.config.options import RunOptions
 from keepstep.config.settings import DEFAULT_SIGNALS
+from keepstep.core.launch import VIRTUAL_RANK_VARIABLE
 from keepstep.errors import UsageError
 from keepstep.platforms.gpu_sharing import SHARED_GPUS_VARIABLE, torchrun_arguments
 
@@ -45,7 +46,7 @@ def torchrun_command(options: RunOptions) -> list[str]:
     size = ["--nproc-per-node", str(options.ranks_per_node)]
     if shared_gpus := options.env.get(SHARED_GPUS_VARIABLE):
         return [*torchrun, *size, *torchrun_arguments(int(shared_gpus), command_line(options))]
-    if "KEEPSTEP_LOCAL_RANK_IS_VIRTUAL" in options.env:
+    if VIRTUAL_RANK_VARIABLE in options.env:
         torchrun += ["--virtual-local-rank"]
     return [
         *(*torchrun, *size, *how, options.script),

@@ -27,9 +27,9 @@ def must_share(workers: int, gpus: int) -> bool:
     return 0 < gpus < workers
 
 
-def describe_sharing(workers: int, gpus: int) -> str:
-    """Return the console's line about ranks and spares that share GPUs."""
-    return f"{workers} workers share {counted(gpus, 'GPU')}, each with LOCAL_RANK=0. {LIMITS}"
+def describe_sharing(workers: str, gpus: int) -> str:
+    """Return the console's sentence about `workers`, such as "2 ranks", that share GPUs."""
+    return f"{workers} share {counted(gpus, 'GPU')}, each with LOCAL_RANK=0."
 
 
 def slot_variables(environ: Mapping[str, str], slot: int, gpus: int, launcher_pid: int) -> dict[str, str]:

@@ -33,7 +33,7 @@ from keepstep.launcher.tracebacks import last_lines
 from keepstep.ledger.incidents import read_incidents
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
-from keepstep.platforms.gpu_sharing import SHARED_GPUS_VARIABLE
+from keepstep.platforms.gpu_sharing import SHARED_GPUS_VARIABLE, describe_sharing
 from keepstep.system.paths import is_file
 from keepstep.wire.memory.shared_memory import WorkerSegment, segment_path
 from keepstep.wire.memory.standstill import StandstillWait
@@ -114,8 +114,17 @@ def find_sharing(*, ranks: int, spares: int) -> GpuSharing | None:
         return None
     gpus = int(variables[SHARED_GPUS_VARIABLE])
     workers = counted(ranks, "rank") + (f" and {counted(spares, 'spare')}" if spares else "")
-    summary = f"{workers} share {counted(gpus, 'GPU')}, each with LOCAL_RANK=0."
-    return GpuSharing(gpus=gpus, variables=SHARING | variables, summary=summary)
+    return GpuSharing(gpus=gpus, variables=SHARING | variables, summary=describe_sharing(workers, gpus))
+
+
+def processes_with(**variables: str) -> list[psutil.Process]:
+    """Return the processes that have these variables. A job's processes need not descend from its launcher."""
+    found = []
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error, OSError):  # it has exited, or belongs to another user
+            if variables.items() <= process.environ().items():
+                found.append(process)
+    return found
 
 
 def read_notes(run_dir: Path, about: str) -> list[dict[str, Any]]:

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import field
 from typing import Any, Literal
 
+from keepstep.core.launch import Launch
 from keepstep.core.message import message
 from keepstep.core.timeouts import Workload
 from keepstep.core.worker.settings import WorkerSettings
@@ -312,7 +313,7 @@ class JobSpec(WorkerSettings):
     ranks_per_node: int = 0
     min_nodes: int = 0
     spares: int = 0
-    launch: Literal["script", "module", "program"] = "script"
+    launch: Launch = "script"
     orphan_timeout_s: float = ISOLATION_TIMEOUT_S
     fill_grace_s: float = 5.0
     tee: str = "0"

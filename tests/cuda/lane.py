@@ -13,12 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.platforms.gpu_sharing import slot_variables
+from keepstep.tools.local_job import processes_with
 from tests.cuda import hardware
 from tests.integration import jobs
 from tests.integration.jobs import FinishedJob
 from tests.integration.paused_job import HELD, PausedJob, paused_job
 from tests.prefork.commands import WITH_TORCH
-from tests.support.stuck_jobs import processes_with, save_stacks
+from tests.support.stuck_jobs import save_stacks
 from tests.support.waiting import wait_until
 
 TRAIN = str(Path(__file__).parent / "scripts" / "train.py")

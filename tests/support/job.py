@@ -12,7 +12,8 @@ from typing import Any, TypeVar
 from keepstep.client.job import status_of
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
-from tests.support.stuck_jobs import processes_with, save_stacks
+from keepstep.tools.local_job import processes_with
+from tests.support.stuck_jobs import save_stacks
 from tests.support.waiting import wait_until
 
 T = TypeVar("T")

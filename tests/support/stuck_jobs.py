@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -10,16 +9,6 @@ from pathlib import Path
 import psutil
 
 from keepstep.tools.doctor.gpu.stuck_processes import abort_with_stacks
-
-
-def processes_with(**variables: str) -> list[psutil.Process]:
-    """Return the processes that have these variables. Those of a fork server are not descendants of their launcher."""
-    found = []
-    for process in psutil.process_iter():
-        with contextlib.suppress(psutil.Error, OSError):
-            if variables.items() <= process.environ().items():
-                found.append(process)
-    return found
 
 
 def save_stacks(processes: Sequence[psutil.Process], folder: Path, *, always: bool = False) -> None:

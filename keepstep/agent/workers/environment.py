@@ -9,7 +9,7 @@ import zlib
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Literal, Protocol
+from typing import Protocol
 
 from keepstep.core.actions import StartBackfill
 from keepstep.core.devices import visible_devices
@@ -19,6 +19,8 @@ from keepstep.core.launch import (
     RECORD_INPUTS_VARIABLE,
     SCRIPT_SAVES_VARIABLE,
     UNPROTECTED_VARIABLE,
+    VIRTUAL_RANK_VARIABLE,
+    Launch,
 )
 from keepstep.core.types import ScriptSaves
 from keepstep.errors import UsageError
@@ -82,7 +84,7 @@ class ScriptLaunch(Protocol):
     """A job's spec or its launcher's options."""
 
     @property
-    def launch(self) -> Literal["script", "module", "program"]: ...
+    def launch(self) -> Launch: ...
     @property
     def script(self) -> str: ...
     @property
@@ -184,7 +186,7 @@ def _add_slot_variables(env: dict[str, str], spec: JobSpec, slot: int) -> None:
         env["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = env["KEEPSTEP_NCCL_ERROR_HANDLING_DEFAULT"] = "1"
     if shared_gpus := env.get(SHARED_GPUS_VARIABLE):
         env.update(slot_variables(env, slot, int(shared_gpus), os.getpid()))
-    elif env.get("KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"):
+    elif env.get(VIRTUAL_RANK_VARIABLE):
         devices = visible_devices(env.get("CUDA_VISIBLE_DEVICES"))
         if devices is not None and slot >= len(devices):
             raise UsageError(f"--virtual-local-rank: CUDA_VISIBLE_DEVICES has no device for slot {slot}")

@@ -48,7 +48,8 @@ def controller(
 def _resolve(given: dict[str, str], script: str | None, args: tuple[str, ...]) -> RunOptions:
     """Return the options. If SCRIPT is a launcher, run it instead and exit: it starts the controller."""
     from keepstep.config import options
-    from keepstep.config.script_check import Launch, is_command
+    from keepstep.config.script_check import is_command
+    from keepstep.core.launch import Launch
     from keepstep.ledger.rundir import RunDirectory
 
     module, no_python = "module" in given, "no_python" in given

@@ -176,7 +176,8 @@ def _parse(given: Mapping[str, str], key: str, parse: parsers.Parse, default: ob
 def _check_run_flags(given: Mapping[str, str], script: str, *, shares_files: bool, has_script: bool) -> None:
     """Resolve the options as the job's controller will, so that a mistake does not wait in the queue."""
     from keepstep.config.options import resolve_run_options
-    from keepstep.config.script_check import Launch, check_script, is_command
+    from keepstep.config.script_check import check_script, is_command
+    from keepstep.core.launch import Launch
     from keepstep.platforms.api import FILE_SETTINGS
 
     module, no_python = (key in given and "run_path" not in given for key in ("module", "no_python"))

@@ -8,14 +8,14 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import psutil
 
 from keepstep.core.worker.standstill import LONG_QUIET_S
 from keepstep.platforms.gpu_sharing import torchrun_arguments
-from keepstep.tools.local_job import END_GRACE_S, POLL_S, JobFailed, starting
+from keepstep.tools.local_job import END_GRACE_S, POLL_S, JobFailed, processes_with, starting
 from keepstep.tools.prove.record import RunRecord
 
 # An agent gives its workers the same defaults, and both can change a result.
@@ -87,7 +87,7 @@ def _stop_launches(folder: Path) -> None:
 
     A kill during an NVLink transfer can fault the GPUs. Under torchrun, no rank samples its collectives.
     """
-    for process in _processes_of(folder):
+    for process in processes_with(**{FOLDER_VARIABLE: str(folder)}):
         with contextlib.suppress(psutil.Error):
             process.suspend()
     time.sleep(LONG_QUIET_S)
@@ -97,13 +97,6 @@ def _kill(torchrun: subprocess.Popen[bytes], folder: Path) -> None:
     """End the job with SIGKILL, so that the script's signal handlers save nothing for the next run."""
     torchrun.kill()  # first, because it would send SIGTERM to the other ranks when one dies
     torchrun.wait(END_GRACE_S)
-    for process in _processes_of(folder):
+    for process in processes_with(**{FOLDER_VARIABLE: str(folder)}):
         with contextlib.suppress(psutil.Error):
             process.kill()
-
-
-def _processes_of(folder: Path) -> Iterator[psutil.Process]:
-    for process in psutil.process_iter():
-        with contextlib.suppress(psutil.Error, OSError):  # it has exited, or belongs to another user
-            if process.environ().get(FOLDER_VARIABLE) == str(folder):
-                yield process

@@ -19,6 +19,7 @@ from dataclasses import asdict, dataclass, field, replace
 from types import ModuleType
 
 from keepstep.core.checkpoints.types import CHANGES_FLAG, may_read_own_name
+from keepstep.core.launch import VIRTUAL_RANK_VARIABLE
 from keepstep.transparent.changes.sources import SourceEdit
 from keepstep.transparent.problems import list_reasons
 from keepstep.transparent.process.launch import Invocation
@@ -364,7 +365,7 @@ def _uses_gpu() -> bool:
 
 
 def _devices() -> str:
-    if os.environ.get("KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"):
+    if os.environ.get(VIRTUAL_RANK_VARIABLE):
         return "--virtual-local-rank"
     return f"{os.environ.get('LOCAL_WORLD_SIZE', '1')} ranks per node"
 

@@ -21,7 +21,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
 from keepstep.core.devices import NO_GPU, gpu_name, visible_devices
-from keepstep.core.launch import NODE_STRIDES_VARIABLE
+from keepstep.core.launch import NODE_STRIDES_VARIABLE, VIRTUAL_RANK_VARIABLE
 from keepstep.exit_codes import EXIT_RANK_READ
 from keepstep.inputs.placement_variables import node_numbers
 from keepstep.system.code_origin import CodeOrigin, origin_of
@@ -278,7 +278,7 @@ def _export(rank: int) -> None:
 
 def local_rank_is_virtual() -> bool:
     """Whether each worker sees only its own GPU, as LOCAL_RANK=0."""
-    return bool(os.environ.get("KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"))
+    return bool(os.environ.get(VIRTUAL_RANK_VARIABLE))
 
 
 def guard_rank_variables(

@@ -21,10 +21,11 @@ from pathlib import Path
 from keepstep.agent.logs.redact import Redactor
 from keepstep.platforms.gpu_sharing import LIMITS
 from keepstep.tools.doctor.gpu.gpu_archive import write_archive
+from keepstep.tools.local_job import processes_with
 from tests.cuda import hardware
 from tests.cuda.gpu.parts import PARTS, Machine, Part
 from tests.support.lanes import ROOT
-from tests.support.stuck_jobs import processes_with, save_stacks
+from tests.support.stuck_jobs import save_stacks
 
 # Twice a part's time on an H200. The stub computes on the cores.
 GPU_LIMIT_S, STUB_LIMIT_S = 720.0, 7200.0

@@ -16,8 +16,8 @@ import psutil
 
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.platforms.gpu_sharing import SHARED_GPUS_VARIABLE, torchrun_arguments
+from keepstep.tools.local_job import processes_with
 from tests.support.job import KEEPSTEP, spawn
-from tests.support.stuck_jobs import processes_with
 from tests.support.waiting import wait_until
 from tests.transparent.harness.job import JobDescription
 from tests.transparent.harness.servers import prefork_socket
