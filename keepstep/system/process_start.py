@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import time
 
+from keepstep.system.linux import CLOCK_BOOTTIME
+
 _START_TIME_FIELD = 19  # of /proc/PID/stat, counted after the command name
 
 
@@ -19,7 +21,7 @@ def start_ticks(pid: int) -> int | None:
 def process_age_ns() -> int:
     """Return the time since this process started, to within a tick. Raises OSError."""
     started_ns = _read_start_ticks("self") * 10**9 // os.sysconf("SC_CLK_TCK")
-    return time.clock_gettime_ns(time.CLOCK_BOOTTIME) - started_ns
+    return time.clock_gettime_ns(CLOCK_BOOTTIME) - started_ns
 
 
 def process_start_ns() -> int:

@@ -1,4 +1,4 @@
-"""Jobs recover for an ordinary user, on a kernel without pidfds, with paths that the locale cannot decode."""
+"""Jobs recover for an ordinary user, with an old kernel and an old build of Python, and with paths that the locale cannot decode."""
 
 from __future__ import annotations
 
@@ -17,6 +17,13 @@ from tests.environments.recovery import ROOT, assert_recovers
 from tests.support.old_kernel import on_old_kernel
 
 ASCII_LOCALE = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+# conda-forge's Python 3.12.3 lacks these, among others.
+BUILT_FOR_OLD_GLIBC = """
+import mmap, os, resource, time
+for name in "MADV_HUGEPAGE O_PATH O_TMPFILE SEEK_DATA SEEK_HOLE prlimit CLOCK_BOOTTIME".split():
+    for module in (mmap, os, resource, time):
+        vars(module).pop(name, None)
+"""
 
 
 @pytest.mark.integration
@@ -35,12 +42,15 @@ def test_job_recovers(
 ) -> None:
     folder = tmp_path / os.fsdecode(name)
     folder.mkdir()
+    site = tmp_path / "site"
+    site.mkdir()
+    (site / "sitecustomize.py").write_text(BUILT_FOR_OLD_GLIBC)
     assert_recovers(
         mode,
         folder,
         options=(*options, "--checkpoint-dir", "checkpoints", "--checkpoint-every", "70steps"),
         arguments=[folder.name],
-        environment=locale,
+        environment=locale | {"PYTHONPATH": f"{site}:{ROOT}"},
         wrap=on_old_kernel,
     )
     assert list(folder.glob("checkpoints/step-*/manifest.json"))

@@ -18,6 +18,8 @@ import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from keepstep.system.linux import O_PATH
+
 ROOT_UID = 0
 UID = 54321
 NAME = f"user{UID}"
@@ -159,7 +161,7 @@ def _expose(mounts: Mapping[Path, Path]) -> None:
     _call("unshare", _CLONE_NEWNS)
     _call("mount", "none", "/", None, _RECURSIVE | _PRIVATE, None)
     hidden = {folder: folder for folder in folders if (closed | mounts.keys()) & set(folder.parents)}
-    sources = {folder: os.open(source, os.O_PATH) for folder, source in {**hidden, **mounts}.items()}
+    sources = {folder: os.open(source, O_PATH) for folder, source in {**hidden, **mounts}.items()}
     for parent in closed:
         if not closed & set(parent.parents):
             _call("mount", "tmpfs", parent, "tmpfs", 0, "mode=755")

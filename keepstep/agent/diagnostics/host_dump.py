@@ -15,6 +15,7 @@ from collections import deque
 from pathlib import Path
 from typing import Any
 
+from keepstep.system.linux import CLOCK_BOOTTIME
 from keepstep.system.subprocesses import run_program
 
 KERNEL_LINES = 400
@@ -70,7 +71,7 @@ def kernel_lines() -> tuple[list[str], str]:
         descriptor = os.open("/dev/kmsg", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError as error:
         return [], f"cannot read the kernel log: {error.strerror}"
-    booted_s = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+    booted_s = time.time() - time.clock_gettime(CLOCK_BOOTTIME)
     lines: deque[str] = deque(maxlen=KERNEL_LINES)
     try:
         for _ in range(MAX_KERNEL_RECORDS):

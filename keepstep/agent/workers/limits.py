@@ -9,6 +9,7 @@ import contextlib
 import resource
 
 from keepstep.core.open_files import needed_open_files
+from keepstep.system.linux import open_file_limits
 
 TARGET_OPEN_FILES = 65_536
 # The size of the simulation in benchmarks/large_job.py.
@@ -60,5 +61,5 @@ def raise_open_files() -> None:
 def restore_for_child(pid: int) -> None:
     """Give a new child process the limit that the agent was started with."""
     if _inherited is not None:
-        with contextlib.suppress(OSError, ValueError):
-            resource.prlimit(pid, resource.RLIMIT_NOFILE, _inherited)
+        with contextlib.suppress(OSError):
+            open_file_limits(pid, _inherited)

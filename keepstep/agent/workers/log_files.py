@@ -9,6 +9,7 @@ import os
 from pathlib import Path
 
 from keepstep.core import retention
+from keepstep.system.linux import SEEK_DATA
 
 STREAMS = ("stdout", "stderr")
 _PUNCH_HOLE = 0x3  # FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE
@@ -73,7 +74,7 @@ def freed_range(path: Path) -> range:
     """Return the offsets that `free_middle` has freed."""
     try:
         with path.open("rb", buffering=0) as file:
-            return range(retention.LOG_START_BYTES, file.seek(retention.LOG_START_BYTES, os.SEEK_DATA))
+            return range(retention.LOG_START_BYTES, file.seek(retention.LOG_START_BYTES, SEEK_DATA))
     except OSError:  # the log is shorter
         return range(0)
 

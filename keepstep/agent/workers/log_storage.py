@@ -17,6 +17,7 @@ from pathlib import Path
 
 from keepstep.agent.workers.log_files import append_whole, open_for_append, punch_hole
 from keepstep.system.event_loop import LoopFileThread, in_background, outcome_of
+from keepstep.system.linux import SEEK_DATA
 from keepstep.system.paths import exists
 
 OPEN_WAIT_S = 5.0
@@ -34,7 +35,7 @@ class _Spool:
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         self._moved = self._size()
         with contextlib.suppress(OSError):  # the previous agent has left no data
-            start = os.lseek(self._descriptor, 0, os.SEEK_DATA)
+            start = os.lseek(self._descriptor, 0, SEEK_DATA)
             block = os.pread(self._descriptor, MAX_SPOOL_BYTES, start)
             self._moved = start + len(block) - len(block.lstrip(b"\0"))
         self._dropped = 0  # the offset up to which `trim` has freed the file

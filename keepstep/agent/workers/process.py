@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import resource
 import signal
 import subprocess
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
 from keepstep import clock
 from keepstep.agent.workers import pidfd, procfs
+from keepstep.system.linux import open_file_limits
 from keepstep.system.subprocesses import popen
 from keepstep.wire.forking import MAX_DESCRIPTORS, ForkChannel, ForkOrder, WaitingChild
 
@@ -151,10 +151,7 @@ class Process:
     ) -> Process:
         """Like `start`, for a Python command in a fork server's child. See `ForkOrder` for `fallback`."""
         # The agent has a higher limit than the child, which needs a few numbers above those that it is given.
-        if (
-            pass_fds
-            and max(pass_fds) + MAX_DESCRIPTORS >= resource.prlimit(child.pid, resource.RLIMIT_NOFILE)[0]
-        ):
+        if pass_fds and max(pass_fds) + MAX_DESCRIPTORS >= open_file_limits(child.pid)[0]:
             raise OSError(f"file descriptor {max(pass_fds)} is beyond the limit of a forked process")
         order = ForkOrder(
             command=list(command),

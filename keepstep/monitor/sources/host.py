@@ -9,6 +9,7 @@ from pathlib import Path
 
 from keepstep.core.events import SignalSeen
 from keepstep.monitor.source import NotHereError, Place, judged
+from keepstep.system.linux import CLOCK_BOOTTIME
 
 MEMORY_WARN, MEMORY_CRITICAL = 0.95, 0.98
 PRESSURE_WARN, PRESSURE_CRITICAL = 0.20, 0.60  # fraction of time in which all processes wait for memory
@@ -19,7 +20,7 @@ MAX_SENSORS = 64
 
 def clock_offset_s() -> float:
     """Return wall time minus boot time, which is constant except for clock jumps and slewing."""
-    return time.clock_gettime(time.CLOCK_REALTIME) - time.clock_gettime(time.CLOCK_BOOTTIME)
+    return time.clock_gettime(time.CLOCK_REALTIME) - time.clock_gettime(CLOCK_BOOTTIME)
 
 
 class HostSource:

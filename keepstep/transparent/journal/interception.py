@@ -25,6 +25,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from keepstep.patching.patches import Patches
+from keepstep.system.linux import O_TMPFILE
 from keepstep.transparent.journal import callers
 from keepstep.transparent.journal.operations import (
     APPENDS,
@@ -516,7 +517,7 @@ class Interceptor:
 
     def _os_open(self, original: Any, /, path: Any, flags: int, mode: int = 0o777, **options: Any) -> Any:
         idle = self.replay is None and not (flags & WRITE_FLAGS and self.is_journaled())
-        if idle or self.suspended.depth or flags & os.O_TMPFILE == os.O_TMPFILE:
+        if idle or self.suspended.depth or flags & O_TMPFILE == O_TMPFILE:
             return original(path, flags, mode, **options)
         follow = not flags & (os.O_NOFOLLOW | os.O_EXCL)
         if (found := self._locate(path, options.get("dir_fd"), follow=follow)) is None or _is_special(found):

@@ -17,10 +17,11 @@ from typing import Any, NamedTuple
 from keepstep.patching.builtin_functions import implementation_of, redirect
 from keepstep.patching.imports import when_imported
 from keepstep.system.code_origin import CodeOrigin, origin_of
+from keepstep.system.linux import CLOCK_BOOTTIME
 from keepstep.transparent import notices
 from keepstep.transparent.process import cpython
 
-_CLOCKS = (time.CLOCK_MONOTONIC, time.CLOCK_MONOTONIC_RAW, time.CLOCK_BOOTTIME)
+_CLOCKS = (time.CLOCK_MONOTONIC, time.CLOCK_MONOTONIC_RAW, CLOCK_BOOTTIME)
 _CLOCK_MONOTONIC_COARSE = 6
 # On the rank's own node, the computed offset is only the time between the readings of two clocks.
 _TOLERANCE_NS = 10**9

@@ -9,6 +9,7 @@ import re
 import stat
 from collections.abc import Collection, Iterable, Iterator
 
+from keepstep.system.linux import O_PATH
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.memory_maps import Map, writable_maps
 from keepstep.transparent.sandbox.originals import posix
@@ -16,7 +17,7 @@ from keepstep.transparent.sandbox.shadow import ShadowEntry
 from keepstep.transparent.sandbox.view import View
 
 _DIGIT = re.compile(r"\d")
-_KEPT_FLAGS = os.O_ACCMODE | os.O_APPEND | os.O_NONBLOCK | os.O_DIRECTORY | os.O_PATH
+_KEPT_FLAGS = os.O_ACCMODE | os.O_APPEND | os.O_NONBLOCK | os.O_DIRECTORY | O_PATH
 
 
 class Handover:
@@ -52,7 +53,7 @@ class Handover:
                 found, flags = os.fstat(descriptor), fcntl.fcntl(descriptor, fcntl.F_GETFL)
                 # A reader keeps its file: a change of contents under it would be worse than old contents.
                 written = stat.S_ISREG(found.st_mode) and flags & os.O_ACCMODE and entry.private
-                if written or (stat.S_ISDIR(found.st_mode) and not flags & os.O_PATH):
+                if written or (stat.S_ISDIR(found.st_mode) and not flags & O_PATH):
                     yield descriptor, entry.path, found
 
     def _find_maps(self) -> Iterator[Map]:

@@ -12,6 +12,7 @@ import secrets
 import tempfile
 
 from keepstep.inputs.temporary_space import with_room_first
+from keepstep.system.linux import O_PATH
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.originals import posix
 
@@ -72,7 +73,7 @@ class Places:
 
         # The lock is the oldest file, so a cleanup by age takes it before any that the script has written.
         watched = (f"{self._scratch}/lock", self.temporary_names, self.data, self.temporary)
-        self._watched = [posix.open(path, os.O_PATH) for path in watched]
+        self._watched = [posix.open(path, O_PATH) for path in watched]
 
     def is_damaged(self) -> bool:
         """Whether a cleanup has removed something that the sandbox needs. Its writes cannot be restored."""

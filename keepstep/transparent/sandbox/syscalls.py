@@ -8,6 +8,7 @@ import errno
 import os
 from collections.abc import Callable, Iterator
 
+from keepstep.system.linux import O_PATH
 from keepstep.transparent.sandbox import kernel, paths
 from keepstep.transparent.sandbox.network.peers import SocketAddress
 from keepstep.transparent.sandbox.originals import posix
@@ -151,12 +152,12 @@ class SystemCall:
         if exclusive and self._is_temporary(entry, mode):
             return None
         location = self._view.for_open(entry, flags)
-        if flags & os.O_DIRECTORY and not flags & (os.O_PATH | os.O_ACCMODE):
+        if flags & os.O_DIRECTORY and not flags & (O_PATH | os.O_ACCMODE):
             location = self._view.shadow.listing(entry)
         if location == entry.path and not path.startswith(self._view.shadow.root):
             return None
         # A descriptor from O_PATH cannot be passed on. Opening a FIFO must not block this thread.
-        descriptor = posix.open(location, flags & ~os.O_PATH | os.O_NONBLOCK, mode & 0o7755)
+        descriptor = posix.open(location, flags & ~O_PATH | os.O_NONBLOCK, mode & 0o7755)
         try:
             os.set_blocking(descriptor, not flags & os.O_NONBLOCK)
             return self._add_descriptor(descriptor, flags)

@@ -15,6 +15,7 @@ import resource
 import weakref
 from collections.abc import Callable, Sequence
 
+from keepstep.system.linux import MADV_HUGEPAGE
 from keepstep.wire.mirrors import MirrorExtent, MirrorFile
 
 WINDOW_BYTES = 64 << 20  # the unit of mapping and pinning; no extent crosses a multiple of it
@@ -94,7 +95,7 @@ def map_window(descriptor: int | None, index: int) -> memoryview:
     else:
         source = (mmap.MAP_SHARED, descriptor, ctypes.c_long(index * WINDOW_BYTES))
     address = _call("mmap", None, length, mmap.PROT_READ | mmap.PROT_WRITE, *source)
-    for advice in (mmap.MADV_DONTFORK, mmap.MADV_DONTDUMP, mmap.MADV_HUGEPAGE):
+    for advice in (mmap.MADV_DONTFORK, mmap.MADV_DONTDUMP, MADV_HUGEPAGE):
         _libc.madvise(ctypes.c_void_p(address), length, advice)
     return _owning_view(address, WINDOW_BYTES)
 

@@ -11,6 +11,7 @@ import sys
 
 from keepstep.inputs.cache_paths import is_cache
 from keepstep.system.code_origin import library_folders
+from keepstep.system.linux import O_PATH
 from keepstep.transparent.sandbox import paths, places
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.worker.process.inputs.setup_inputs import is_in_secrets
@@ -78,7 +79,7 @@ def owner_of(path: str, directory: str) -> FileOwner:
 def resolved(path: str) -> str:
     """Like `os.path.realpath` for an absolute path, whose lookups the sandbox would take for the script's."""
     with contextlib.suppress(OSError):
-        descriptor = posix.open(path, os.O_PATH)
+        descriptor = posix.open(path, O_PATH)
         try:
             return posix.readlink(f"/proc/self/fd/{descriptor}")
         finally:

@@ -10,6 +10,7 @@ import pytest
 
 PRELUDE = """
 import sys, threading, time
+from keepstep.system.linux import CLOCK_BOOTTIME
 from keepstep.transparent.process import clocks
 
 DAY_NS = 86400 * 10**9
@@ -49,7 +50,7 @@ def test_every_name_of_a_clock_continues(run, lead_days):
         clocks.continue_from(reading({lead_days}))
         assert all(days(clock()) == {lead_days} for clock in seconds)
         assert all(days(clock() / 1e9) == {lead_days} and type(clock()) is int for clock in nanoseconds)
-        assert (time.clock_gettime_ns(time.CLOCK_BOOTTIME) - NODE.boot_ns) // DAY_NS == {lead_days}
+        assert (time.clock_gettime_ns(CLOCK_BOOTTIME) - NODE.boot_ns) // DAY_NS == {lead_days}
         assert round((time.clock_gettime_ns(time.CLOCK_REALTIME) - NODE.wall_ns) / DAY_NS) == 0
         assert days(clocks.read().monotonic_ns / 1e9) == {lead_days}
         assert pickle.dumps(monotonic) == pickled
