@@ -40,6 +40,7 @@ LEGACY_CUDA_TESTS := test_backends.py test_megatron.py test_blocked_launches.py 
 	test_stalled_gpus.py::test_group_timeout_starts_a_recovery \
 	test_failures.py::test_cuda_error_replaces_the_worker_but_nccl_error_does_not \
 	test_failures.py::test_aborted_collectives_never_deliver_invalid_data \
+	test_failures.py::test_second_failure_during_communicator_setup \
 	test_transparent.py::test_streams_events_and_graphs_on_a_gpu_that_is_never_selected
 # The unit tests of code that differs between PyTorch releases.
 TORCH_UNIT_TESTS := tests/unit/worker/groups/test_gloo.py::test_gloo_behaves_as_assumed \

@@ -16,6 +16,7 @@ from torch import nn
 
 import keepstep
 from keepstep.worker.groups import store
+from keepstep.worker.groups.backend_names import NcclRequest
 from keepstep.worker.groups.cuda_group import NcclGroup
 from tests.cuda.lane import Lane
 from tests.integration.jobs import FinishedJob
@@ -198,4 +199,8 @@ def test_second_failure_during_communicator_setup(lane: Lane) -> None:
         env=FAULTY,
         options=options,
     )
-    assert (job.run_dir / "inside-setup").exists() and replaced_ranks(job) == [1]
+    assert (job.run_dir / "inside-setup").exists()
+    # Only the rewritten backend ends a launch that waits for a lost peer. With the earlier one, the survivor restarts.
+    restarted = [] if NcclRequest().selects_nccl2 else [0]
+    assert job.ledger("incident_closed")[-1].get("restarted_in_place", []) == restarted, job.output
+    assert replaced_ranks(job) == [*restarted, 1]
