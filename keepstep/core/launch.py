@@ -18,9 +18,8 @@ MLFLOW_RUNS_VARIABLE = "KEEPSTEP_MLFLOW_RUNS"
 IDENTITY_PIPE_VARIABLE = "KEEPSTEP_IDENTITY_PIPE"  # where a prestarted process learns which worker it is
 # Passes `SchedulerVariables.strides`, as JSON, to the processes that do not know their rank yet.
 NODE_STRIDES_VARIABLE = "KEEPSTEP_NODE_STRIDES"
-VIRTUAL_RANK_VARIABLE = (
-    "KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"  # set if each worker sees only its own GPU, as cuda:0
-)
+# Set if each worker sees only its own GPU, as cuda:0.
+VIRTUAL_RANK_VARIABLE = "KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"
 
 Launch = Literal["script", "module", "program"]  # how a worker's command is run
 
