@@ -19,10 +19,16 @@ _Limits = ctypes.c_long * 2
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
+def check_result(result: int) -> int:
+    """Return the result of a C function that was loaded with `use_errno`, or raise its OSError."""
+    if result < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+    return result
+
+
 def open_file_limits(pid: int, new: tuple[int, int] | None = None) -> tuple[int, int]:
     """Return a process's soft and hard limit of open files, and then set them to `new`. Raises OSError."""
     old = _Limits()
-    if _libc.prlimit(pid, resource.RLIMIT_NOFILE, new and _Limits(*new), old) < 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code))
+    check_result(_libc.prlimit(pid, resource.RLIMIT_NOFILE, new and _Limits(*new), old))
     return old[0], old[1]

@@ -9,7 +9,7 @@ import os
 from pathlib import Path
 
 from keepstep.core import retention
-from keepstep.system.linux import SEEK_DATA
+from keepstep.system.linux import SEEK_DATA, check_result
 
 STREAMS = ("stdout", "stderr")
 _PUNCH_HOLE = 0x3  # FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE
@@ -54,8 +54,7 @@ def append_whole(path: Path, data: bytes) -> int:
 
 def punch_hole(descriptor: int, start: int, end: int) -> None:
     """Free a part of a file, which then reads as zero bytes. Raises OSError."""
-    if _fallocate(descriptor, _PUNCH_HOLE, start, end - start):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    check_result(_fallocate(descriptor, _PUNCH_HOLE, start, end - start))
 
 
 def free_middle(path: str, end: int) -> None:

@@ -6,7 +6,8 @@ Both raise OSError before Linux 5.3, and in sandboxes that refuse them.
 from __future__ import annotations
 
 import ctypes
-import os
+
+from keepstep.system.linux import check_result
 
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434  # the same numbers on every architecture that PyTorch supports
 
@@ -24,7 +25,4 @@ def send_signal(descriptor: int, number: int) -> None:
 
 
 def _syscall(*arguments: int) -> int:
-    if (result := int(_libc.syscall(*map(ctypes.c_long, arguments)))) < 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code))
-    return result
+    return check_result(_libc.syscall(*map(ctypes.c_long, arguments)))

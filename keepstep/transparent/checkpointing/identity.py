@@ -19,7 +19,6 @@ from dataclasses import asdict, dataclass, field, replace
 from types import ModuleType
 
 from keepstep.core.checkpoints.types import CHANGES_FLAG, may_read_own_name
-from keepstep.core.launch import VIRTUAL_RANK_VARIABLE
 from keepstep.transparent.changes.sources import SourceEdit
 from keepstep.transparent.problems import list_reasons
 from keepstep.transparent.process.launch import Invocation
@@ -27,6 +26,7 @@ from keepstep.transparent.sandbox.inputs.locations import is_secret
 from keepstep.transparent.sandbox.inputs.record import pack, unpack
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.worker.process.inputs import setup_inputs
+from keepstep.worker.session.rank_environment import local_rank_is_virtual
 
 DESPITE_VARIABLE = "KEEPSTEP_RESUME_DESPITE"
 # The kinds of changes that the user can accept. The variable cannot accept CODE.
@@ -365,7 +365,7 @@ def _uses_gpu() -> bool:
 
 
 def _devices() -> str:
-    if os.environ.get(VIRTUAL_RANK_VARIABLE):
+    if local_rank_is_virtual():
         return "--virtual-local-rank"
     return f"{os.environ.get('LOCAL_WORLD_SIZE', '1')} ranks per node"
 
