@@ -9,6 +9,7 @@ EXIT_USAGE = 2  # invalid arguments, or a script that uses the API in an unsuppo
 EXIT_NAN = 65  # EX_DATAERR
 EXIT_UNPROTECTED = 69  # EX_UNAVAILABLE: --require-protection was given, and the job is not protected
 EXIT_INTERNAL = 70  # EX_SOFTWARE: a bug in Keepstep
+EXIT_RECOVERY_FAILED = 71  # a recovery has failed, and no restart or rollback could take its place
 EXIT_TEMPFAIL = 75  # EX_TEMPFAIL: no spare or no controller in time, or a migration that is still running
 EXIT_INTERRUPTED = 130
 

@@ -345,6 +345,14 @@ class CancelRehearsal:
     step: int
 
 
+@message("AcceptStep")
+class AcceptStep:
+    """Tell a rank to enter the commit barrier of `step` (reply to `StepDiffered`)."""
+
+    worker: int
+    step: int
+
+
 @message("SaveCheckpoint")
 class SaveCheckpoint:
     """Tell a rank to signal a save in the commit barrier. It replies with `CheckpointStarted`.
@@ -509,6 +517,7 @@ Action = (
     | KillWorker
     | SignalRehearsal
     | CancelRehearsal
+    | AcceptStep
     | SaveCheckpoint
     | ContinueTraining
     | RescueCheckpoint
@@ -535,6 +544,7 @@ FOR_ONE_WORKER = (
     Prepare,
     SignalRehearsal,
     CancelRehearsal,
+    AcceptStep,
     SaveCheckpoint,
     ContinueTraining,
     RescueCheckpoint,

@@ -17,6 +17,16 @@ class KilledBy(enum.StrEnum):
     STALL_WATCH = "stall_watch"
 
 
+class RecoveryFault(enum.StrEnum):
+    """The ways in which a recovery fails. They decide which fallback can be right."""
+
+    WARM_UP = "warm_up"  # no worker gets through the script's setup
+    SNAPSHOT = "snapshot"  # the rank's snapshot cannot be restored
+    REPEATED_STEP = "repeated_step"  # it is restored, but the step then raises an error or takes another path
+    LOST_STATE = "lost_state"  # what is left of the last committed step is known to be wrong
+    HIDDEN_STATE = "hidden_state"  # the training depends on state or data that no checkpoint holds either
+
+
 class EndCause(enum.StrEnum):
     """The `cause` of a job's end entry, where its `by` and its exit code do not tell."""
 

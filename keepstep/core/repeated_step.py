@@ -6,6 +6,7 @@ compared by their relative distance. `transparent/step_values.py` collects the v
 
 from __future__ import annotations
 
+import hashlib
 import math
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
@@ -22,6 +23,7 @@ GRADIENT_LIMIT = 0.5
 SAME_DATA_LIMIT = 1e-5  # other data or dropout masks usually change a loss by more than this
 MIN_LOSS_SCALE = 0.01  # near zero, rounding is large in relation to the loss
 MAX_DIFFERENCE = 2.0  # that of opposite values
+UNREPEATABLE_SCRIPT = "the script does not repeat itself, so the repeated step differs from its first attempt"
 UNKNOWN_CAUSE = "rounding can explain that, but so can state that was not restored"
 
 
@@ -108,6 +110,29 @@ def differs_clearly(result: StepComparison) -> bool:
     return (
         has_other_data or (loss or 0.0) > LOSS_LIMIT or (result.gradient_difference or 0.0) > GRADIENT_LIMIT
     )
+
+
+def needs_trial(result: StepComparison, *, has_known_gap: bool) -> bool:
+    """Return whether the controller must judge a rank's result before the step commits.
+
+    With `has_known_gap`, the restore has missed something, which even a small difference shows to matter.
+    """
+    return differs_clearly(result) or (has_known_gap and (result.loss_difference or 0.0) > SAME_DATA_LIMIT)
+
+
+def digest_of_attempt(values: StepValues) -> str:
+    """Return a digest that is equal for two attempts only if all their values are."""
+    numbers = [value for _, value in (*values.batches, *values.losses)]
+    return hashlib.sha256(repr([*numbers, *values.gradients]).encode()).hexdigest()[:16]
+
+
+def describe_difference(result: StepComparison) -> str:
+    """Name what differs most plainly in a result that `needs_trial`, as in "other batches"."""
+    if result.batches_differ:
+        return "other batches"
+    if (result.loss_difference or 0.0) > SAME_DATA_LIMIT:
+        return f"a loss that differs by {100 * (result.loss_difference or 0.0):.3g}%"
+    return "other gradients"
 
 
 def summarize_comparisons(by_rank: Mapping[int, StepComparison], *, trusts_first: bool) -> dict[str, Any]:

@@ -211,6 +211,11 @@ class StepRecorder:
                 attempt.values.gradients = _gradient_sums(optimizer)
             self.publish()
 
+    @property
+    def comparison(self) -> StepComparison | None:
+        """The result of the segment that has just ended, if that was a repetition."""
+        return None if self._attempt is None or self._attempt.first is None else self._comparison
+
     def take_comparison(self) -> StepComparison | None:
         """Return the result of the repeated segment, once."""
         comparison = self._comparison

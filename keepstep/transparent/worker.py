@@ -150,7 +150,7 @@ class TransparentWorker:
             self._source = Replacement(
                 session, script, recovery, rebuilder, codec, self._rank, self._end_takeover
             )
-            collectives.issuer.on_diverged = self._source.fail
+            collectives.issuer.on_diverged = self._source.on_diverged
         self._takeover = None if self._source is None else Takeover(script, self._source)
         if stored is not None and start.own_check is not None:
             start.own_check.attach(session, collectives)

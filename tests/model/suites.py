@@ -1,6 +1,6 @@
 """All models, by the name that selects their tests: `python -m pytest tests/model -k NAME`."""
 
-from tests.model import combiner, nan_retry, rehearsal
+from tests.model import combiner, failed_recovery, nan_retry, rehearsal
 from tests.model import worlds as recovery
 from tests.model.checkpoints import choice
 from tests.model.checkpoints import worlds as checkpoints
@@ -17,5 +17,6 @@ SUITES = {
     "rehearsal": rehearsal.SUITE,
     "checkpoints": checkpoints.SUITE,
     "own_checkpoints": choice.SUITE,
+    "failed_recovery": failed_recovery.SUITE,
     "election": election.SUITE,
 }

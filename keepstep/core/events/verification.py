@@ -6,7 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
+from keepstep.core.causes import RecoveryFault
 from keepstep.core.message import ExitReason, ResentEvent, WorkerEvent, message
+from keepstep.core.repeated_step import StepComparison
 from keepstep.core.timeouts import Workload
 from keepstep.core.types import ScriptSaves, StatePart
 
@@ -295,12 +297,30 @@ class DrillStallCharged(ResentEvent):
 
 @message("RestoreFailed")
 class RestoreFailed(ExitReason):
-    """A replacement or a migration target in a transparent job cannot restore `rank`, and exits.
+    """A worker cannot restore `rank`, or has found that the recovery is wrong, and exits.
 
-    `retry` is True if another worker might succeed, as after an exception during the warm-up.
+    Attributes:
+        retry: Another worker might succeed, as after an exception during the warm-up. `fault` then does not apply.
+        has_trained: Other ranks may have used its results, so not even a migration's source can take the rank back.
     """
 
     worker: int
     rank: int
     reason: str
     retry: bool = False
+    fault: RecoveryFault = RecoveryFault.SNAPSHOT
+    has_trained: bool = False
+
+
+@message("StepDiffered")
+class StepDiffered(ResentEvent):
+    """A worker has repeated `step` with other values than its first attempt, and waits for `AcceptStep`.
+
+    `result` is a digest of its own values.
+    """
+
+    worker: int
+    generation: int
+    step: int
+    comparison: StepComparison
+    result: str

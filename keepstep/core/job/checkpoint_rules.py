@@ -20,9 +20,10 @@ from keepstep.core.job.checkpointing.interval import interval_s
 from keepstep.core.job.ending import early_exit
 from keepstep.core.job.startup import discard_ranks
 from keepstep.core.state.checkpoints import EarlyExit, ResumeChoice
+from keepstep.core.state.incident import RECOVERY_FAILED
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase
-from keepstep.exit_codes import EXIT_USAGE
+from keepstep.exit_codes import EXIT_RECOVERY_FAILED, EXIT_USAGE
 
 
 def handle_checkpoint_event(state: JobState, event: events.CheckpointEvent, now_s: float) -> None:
@@ -87,15 +88,21 @@ def _checkpoint_rejected(state: JobState, event: events.CheckpointRejected, now_
     if state.checkpoints.early_exit is not None:
         own_checkpoints.end_as_asked(state, state.checkpoints.early_exit, now_s)
         return
-    if not event.damaged:
+    # After a failed recovery, the job has chosen this checkpoint itself, and an older one may work.
+    is_fallback = state.incident is not None and RECOVERY_FAILED in state.incident.evidence
+    has_older = len(state.checkpoints.found or ()) > 1
+    if not event.damaged and not (is_fallback and has_older):
         reason = f"cannot resume from {event.name}: {event.reason.rstrip('.')}"
         hint = (
             "" if "--checkpoint-dir" in reason or state.is_trying_size else f". {resuming.ANOTHER_DIRECTORY}"
         )
-        state.end_or_resize(EXIT_USAGE, reason + hint, now_s, by="usage")
+        if is_fallback:
+            state.end_or_resize(EXIT_RECOVERY_FAILED, reason, now_s)
+        else:
+            state.end_or_resize(EXIT_USAGE, reason + hint, now_s, by="usage")
         return
     resuming.reject(state, event.name, f"rank {state.rank_of(event.worker)}: {event.reason}")
-    discard_ranks(state, f"checkpoint {event.name} is damaged")
+    discard_ranks(state, f"checkpoint {event.name} {'is damaged' if event.damaged else 'cannot be resumed'}")
 
 
 def advance_checkpoints(state: JobState, now_s: float) -> None:

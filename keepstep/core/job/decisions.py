@@ -15,6 +15,7 @@ from keepstep.core.job.checkpoint_rules import advance_checkpoints, checkpoint_d
 from keepstep.core.job.checkpointing.last_save import give_up, save_first
 from keepstep.core.job.checkpointing.memory_save import can_save_from_memory
 from keepstep.core.job.ending.shutdown import advance_finish, advance_shutdown, all_exited_cleanly
+from keepstep.core.job.failed_recovery import fall_back, restart, restart_after_saving, roll_back_if_saved
 from keepstep.core.job.failures.node_failure import may_explain_report
 from keepstep.core.job.failures.peer_faults import count_repeated_failures
 from keepstep.core.job.failures.policy_fallback import reuse_quarantined_slots
@@ -33,7 +34,6 @@ from keepstep.core.job.protection.restart_budget import (
     may_restart_all,
     may_start_worker,
     renew_budget,
-    why_no_restart,
 )
 from keepstep.core.job.protection.self_checks import (
     count_lost_steps,
@@ -67,7 +67,7 @@ from keepstep.core.job.scheduling.migration import advance_migrations, migration
 from keepstep.core.job.scheduling.node_groups import placement_deadlines, reserve_workers
 from keepstep.core.job.scheduling.preemption import preemption_deadlines, request_machine
 from keepstep.core.job.scheduling.spare_checks import advance_checks, check_deadlines
-from keepstep.core.job.startup import advance_startup, restart_all_ranks
+from keepstep.core.job.startup import advance_startup
 from keepstep.core.job.suspicions.early_warm_ups import hand_over, make_room_for, prepared_spares
 from keepstep.core.job.suspicions.timeouts import rereading_deadline_s, restore_deadline_s
 from keepstep.core.job.waiting import refill_later, wait_for, waiting_deadlines
@@ -103,7 +103,7 @@ def advance(state: JobState, now_s: float) -> None:
     advance_rehearsal(state, now_s)
     advance_checkpoints(state, now_s)
     if state.phase is not JobPhase.OVER:
-        _roll_back_if_saved(state, now_s)
+        roll_back_if_saved(state, now_s)
     if state.phase is not JobPhase.OVER:
         _advance(state, now_s)
         advance_checkpoints(state, now_s)  # for a generation that has just started or ended
@@ -233,7 +233,7 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
         _restart_setup(state, reason, now_s)
         return
     if why := why_unrecoverable(state, gone) or state.recovery.unrestorable:
-        _give_up(state, why, now_s)
+        fall_back(state, why, now_s)
         return
     if (
         len(gone) == len(state.member_ranks)
@@ -251,7 +251,7 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
             rolls_back=bool(may_restart_all(state, now_s) or smaller_size(state)),
         )
         if relaunched or not (can_save_from_memory(state) and save_first(state, last, now_s)):
-            _restart(state, "rollback", last.reason, now_s, counted=not relaunched)
+            restart(state, "rollback", last.reason, now_s, counted=not relaunched)
         return
     failed = [number for number in gone if number not in state.recovery.in_place]
     colocated = colocated_members(state, failed) if state.config.replace_unit == "node" else []
@@ -336,51 +336,10 @@ def _list_numbers(numbers: Sequence[int]) -> str:
     return ", ".join(map(str, numbers[:MAX_LISTED_RANKS])) + more
 
 
-def _give_up(state: JobState, why: str, now_s: float) -> None:
-    """Handle a failure that cannot be repaired as torchrun would: end the job, or restart all ranks."""
-    restarts = state.transparent or state.checkpoints.saved_step > 0
-    rolls_back = (
-        restarts and state.incident is not None and bool(may_restart_all(state, now_s) or smaller_size(state))
-    )
-    death = state.incident.reason if state.incident is not None else "a worker was lost"
-    last = LastSave(
-        exit_code=state.recovery.last_exit_code or 1,
-        reason=f"{death}; {why_not_recovered(state, why)}",
-        resolution="unprotected",
-        rolls_back=rolls_back,
-        may_not_resume=state.recovery.snapshot_failed or bool(state.verification.why_unrestorable()),
-    )
-    count_lost_steps(state)
-    # A new checkpoint would take the place of an older snapshot that may work, or of a start without a warm-up.
-    hinders_rollback = rolls_back and (last.may_not_resume or not state.has_checkpoint)
-    if not hinders_rollback and not why_unrecoverable(state, state.gone()) and save_first(state, last, now_s):
-        return
-    if rolls_back:
-        _restart(state, "rollback", last.reason, now_s)
-    else:
-        # The log may have announced a restart from the script's checkpoint.
-        rejection = state.script_restarts.saves and why_no_restart(state, now_s)
-        state.close_incident(now_s, last.resolution)
-        state.end(last.exit_code, f"{last.reason}; {rejection}" if rejection else last.reason, now_s)
-
-
-def _roll_back_if_saved(state: JobState, now_s: float) -> None:
-    """Restart all ranks once the save before a rollback is over, whether or not it has succeeded."""
-    last = state.checkpoints.last
-    if last is None or not (last.rolls_back and last.outcome):
-        return
-    state.checkpoints.clear_last_save()
-    if state.phase is JobPhase.RUNNING:
-        if state.incident is None:  # late reports of the ranks have closed it
-            state.open_incident("complaint", last.reason, now_s, None, None)
-        is_free = state.outage is not None and state.outage.restarts_all and state.has_checkpoint
-        restart_all_ranks(state, "rollback", last.reason, now_s, counted=not is_free)
-
-
 def _give_up_without_spare(state: JobState, why: str, now_s: float) -> None:
-    """Like `_give_up`, but with checkpoints the survivors save the last step and the job ends."""
+    """Like `fall_back`, but with checkpoints the survivors save the last step and the job ends."""
     if state.config.checkpoints is None or state.incident is None:
-        _give_up(state, why, now_s)
+        fall_back(state, why, now_s)
     else:
         give_up(state, state.recovery.last_exit_code or 1, f"{state.incident.reason}; {why}", now_s)
 
@@ -389,20 +348,13 @@ def _restart_setup(state: JobState, reason: str, now_s: float) -> None:
     """Restart a job that has no protected step to continue from."""
     count_lost_steps(state)
     if why_check_fails(state, LOOP):
-        _restart(state, "rollback", f"{reason}, while training unprotected", now_s)
+        restart(state, "rollback", f"{reason}, while training unprotected", now_s)
     elif state.protection.no_commit_reason:
         why = reported_protection(state).reason
-        _restart(state, "restarted_in_setup", f"{reason}; protection is off ({why})", now_s)
+        restart(state, "restarted_in_setup", f"{reason}; protection is off ({why})", now_s)
     else:
         reason = f"{reason}, before step {state.setup_steps} was published"
-        _restart(state, "restarted_in_setup", reason, now_s)
-
-
-def _restart(state: JobState, resolution: str, reason: str, now_s: float, *, counted: bool = True) -> None:
-    """Restart all ranks, unless the restart budget is exhausted."""
-    restart_all_ranks(state, resolution, reason, now_s, counted=counted)
-    if state.phase is not JobPhase.OVER and state.lifecycle.ending is None:
-        advance_startup(state, now_s)
+        restart(state, "restarted_in_setup", reason, now_s)
 
 
 def _explain(state: JobState, before: Generation, after: Generation) -> str:
@@ -527,29 +479,17 @@ def _handle_failure_report(state: JobState, now_s: float) -> None:
         _restart_setup(state, reason, now_s)
     elif why := why_check_fails(state, SCRIPT):
         blame_missing_nodes(state, now_s)
-        _give_up(state, why, now_s)
+        fall_back(state, why, now_s)
     elif count_own_error(state, failure_report):
         if not abandon_restore(state, failure_report, now_s):
-            _restart_after_saving(state, reason, "the same error has ended two generations", now_s)
+            restart_after_saving(state, reason, "the same error has ended two generations", now_s)
     elif may_reconnect(state):
         generation = replacement_generation(newest, (), (), tuple(state.moves.retired))
         reason = f"{reason}; reconnecting the same workers"
         start_generation(state, generation, reason, now_s, brief=plain_reason(reason))
     elif not restart_in_place(state, failure_report.worker, now_s):
         why = f"{state.failed_generations.count - 1} consecutive generations failed to resume training"
-        _restart_after_saving(state, reason, why, now_s)
-
-
-def _restart_after_saving(state: JobState, reason: str, why: str, now_s: float) -> None:
-    """Roll back although all members are alive. `why` says why no further generation is tried."""
-    count_lost_steps(state)
-    last = LastSave(
-        exit_code=state.recovery.last_exit_code or 1,
-        reason=f"{reason}; {why_not_recovered(state, why)}",
-        rolls_back=bool(may_restart_all(state, now_s) or smaller_size(state)),
-    )
-    if not save_first(state, last, now_s):
-        _restart(state, "rollback", last.reason, now_s)
+        restart_after_saving(state, reason, why, now_s)
 
 
 def _describe_unreachable(state: JobState) -> str:

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from keepstep.core.actions import EndJob, Persist
+from keepstep.core.causes import RecoveryFault
 from keepstep.core.job.checkpoint_rules import restore_checkpoint_note
 from keepstep.core.job.failures.policy_actions import lift_quarantine, restore_decision
 from keepstep.core.job.launch.fallback import forget_protected_start
@@ -19,7 +20,13 @@ from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.state.checkpoints import LastSave
 from keepstep.core.state.earlier_ledgers import EntryUpgrader
 from keepstep.core.state.generations import generation_from_body
-from keepstep.core.state.incident import EARLY_WARM_UP, ITEM_NOTE, incident_from_body
+from keepstep.core.state.incident import (
+    EARLY_WARM_UP,
+    ITEM_NOTE,
+    RECOVERY_FAULTS,
+    UNREPEATABLE,
+    incident_from_body,
+)
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.nodes import UNDATED, AgentConnectionState, NodeState
@@ -57,6 +64,7 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
             case "incident_closed":
                 open_incident = None
                 state.recovery.measured.learn(body)
+                state.recovery.is_script_unrepeatable |= UNREPEATABLE in body.get("evidence", {})
             case "note":
                 _restore_note(state, body, clock_shift_s)
                 if body.get("about") in ("node", "node_lost"):
@@ -85,7 +93,17 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
     if open_incident is not None:
         # Resumed members will report again, and dead ones are found when their agent rejoins.
         state.incident = incident_from_body(open_incident, clock_shift_s)
+        _restore_faults(state, state.incident.evidence)
         state.log(f"continuing with incident {state.incident.number}: {state.incident.reason}", "warning")
+
+
+def _restore_faults(state: JobState, evidence: Mapping[str, Any]) -> None:
+    """Keep a recovery that has failed from being tried again."""
+    state.recovery.is_script_unrepeatable |= UNREPEATABLE in evidence
+    failed = evidence.get(RECOVERY_FAULTS)
+    if failed is not None and failed["generation"] == len(state.generations) - 1:
+        state.recovery.unrestorable = failed["reason"]
+        state.recovery.faults = set(map(RecoveryFault, failed["faults"]))
 
 
 def _restore_workers(state: JobState, lost: Mapping[str, bool]) -> None:

@@ -74,6 +74,7 @@ from keepstep.core.events import (
     SpareChecked,
     StateDescribed,
     StateReceived,
+    StepDiffered,
     StepRejected,
     StopRequested,
     StorageFailed,
@@ -141,6 +142,7 @@ from keepstep.core.job.requests import Request, handle_request, rejection_reason
 from keepstep.core.job.rereading import rereading_estimated, rereading_progressed
 from keepstep.core.job.restarts_in_place import restore_failed
 from keepstep.core.job.resuming import check_mode
+from keepstep.core.job.retries.differences import step_differed
 from keepstep.core.job.retries.exceptions import exception_raised
 from keepstep.core.job.retries.nan import step_rejected
 from keepstep.core.job.retries.rehearsal import rank_paused
@@ -325,6 +327,8 @@ class JobMachine:
                 drill_finished(state, event, now_s)
             case RestoreFailed():
                 restore_failed(state, event, now_s)
+            case StepDiffered():
+                step_differed(state, event, now_s)
             case StorageFailed():
                 storage_failed(state, event, now_s)
             case SelfCheckFailed() if event.check == STARTUP:

@@ -11,11 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from keepstep.core.causes import RecoveryFault
 from keepstep.core.events import RestoreFailed
 from keepstep.core.job.protection.copies import has_other_copy
 from keepstep.core.job.protection.restart_budget import may_start_workers, renew_budget
 from keepstep.core.job.protection.self_checks import why_unrecoverable
-from keepstep.core.state.incident import MAX_REPEATED_ITEMS, RESTORE_FAILURES, Incident
+from keepstep.core.state.incident import MAX_REPEATED_ITEMS, RECOVERY_FAULTS, RESTORE_FAILURES, Incident
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
 
@@ -123,10 +124,13 @@ def successors_in_place(state: JobState, vacant: Sequence[int], now_s: float) ->
 def restore_failed(state: JobState, event: RestoreFailed, now_s: float) -> None:
     """Give the rank to another worker, or note that no worker can restore it."""
     worker = state.members.workers.get(event.worker)
-    if worker is None or not worker.active or state.phase.is_past_training:
+    if worker is None or state.phase.is_past_training:
         return
-    state.kill(event.worker, f"it cannot restore rank {event.rank}")
-    _count_failure(state, worker, event.rank, event.reason[:MAX_REASON_CHARS], now_s, retry=event.retry)
+    # A new controller may learn of the exit first. No other worker may go on from that one's results.
+    is_late = event.has_trained and state.is_member(event.worker) and event.fault not in state.recovery.faults
+    if worker.active or is_late:
+        state.kill(event.worker, f"it cannot restore rank {event.rank}")
+        _count_failure(state, event, now_s)
 
 
 def is_warming_up(state: JobState, worker: int) -> bool:
@@ -141,27 +145,40 @@ def is_warming_up(state: JobState, worker: int) -> bool:
 def replacement_warmup_failed(state: JobState, worker: Worker, text: str, now_s: float) -> None:
     """Handle a replacement that crashed, or whose script failed or ended. That says nothing about the job's own script."""
     why = f"it {text} during its warm-up (see logs/worker-{worker.number}.stderr in the run directory)"
-    _count_failure(state, worker, state.member_ranks[worker.number], why, now_s, retry=True)
+    failure = RestoreFailed(
+        worker=worker.number, rank=state.member_ranks[worker.number], reason=why, retry=True
+    )
+    _count_failure(state, failure, now_s)
 
 
-def _count_failure(
-    state: JobState, worker: Worker, rank: int, why: str, now_s: float, *, retry: bool
-) -> None:
-    reason = f"worker {worker.number} cannot restore rank {rank}: {why}"
-    member = state.is_member(worker.number)
+def _count_failure(state: JobState, event: RestoreFailed, now_s: float) -> None:
+    rank = event.rank
+    reason = f"worker {event.worker} cannot restore rank {rank}: {event.reason[:MAX_REASON_CHARS]}"
+    member = state.is_member(event.worker)
     state.log(reason, "error" if member else "warning")
     if not member:
         return  # a migration target: its source is still training
     incident = state.incident or state.open_incident("complaint", reason, now_s, None, None)
     failures = [*incident.evidence.get(RESTORE_FAILURES, ()), {"rank": rank, "reason": reason}]
     incident.evidence[RESTORE_FAILURES] = failures
-    # All ranks may fail alike. A restarted controller that misses some failures only grants further attempts.
-    if len(failures) <= MAX_REPEATED_ITEMS:
-        state.persist("incident_phase", incident.body())
-    tries = sum(one["rank"] == rank for one in failures)
-    if (not retry or tries >= state.config.start_failure_limit) and not has_donor(state, rank):
+    tries = sum(failure["rank"] == rank for failure in failures)
+    is_final = not event.retry or tries >= state.config.start_failure_limit
+    fault = RecoveryFault.WARM_UP if event.retry else event.fault
+    has_failed = is_final and (event.has_trained or not has_donor(state, rank))
+    is_new_fault = has_failed and fault not in state.recovery.faults
+    if is_new_fault:
+        assert state.newest is not None
         state.recovery.unrestorable = reason
-        state.recovery.snapshot_failed |= not retry
+        state.recovery.faults.add(fault)
+        faults = sorted(known.value for known in state.recovery.faults)
+        incident.evidence[RECOVERY_FAULTS] = {
+            "generation": state.newest.number,
+            "faults": faults,
+            "reason": reason,
+        }
+    # All ranks may fail alike. A restarted controller that misses some failures only grants further attempts.
+    if is_new_fault or len(failures) <= MAX_REPEATED_ITEMS:
+        state.persist("incident_phase", incident.body())
 
 
 def has_donor(state: JobState, rank: int) -> bool:

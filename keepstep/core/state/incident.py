@@ -9,6 +9,7 @@ from typing import Any
 
 from keepstep.core.events import NodeRecoveryPlanned, RecoveryAssumed, StateReceived
 from keepstep.core.repeated_step import (
+    UNREPEATABLE_SCRIPT,
     StepComparison,
     differs_clearly,
     summarize_comparisons,
@@ -138,6 +139,12 @@ REFUTED_NOTE = "suspicion_refuted"  # a note: the suspicion of an "incident" was
 CHECKPOINT = "checkpoint"  # key of `evidence`: the checkpoint that a rollback loaded, and its step
 DOUBTFUL_SAVE = "doubtful_save"  # key of `evidence`: the lost steps are saved, but may not be resumable
 RECOVERY_FAILED = "recovery_failed"  # key of `evidence`: why a job that was protected did not recover
+# Key of `evidence`: the "faults" for which the recovery into "generation" has failed, and the "reason".
+RECOVERY_FAULTS = "recovery_faults"
+STEP_TRIAL = "step_trial"  # key of `evidence`: the fields of a `StepTrial`
+UNREPEATABLE = (
+    "unrepeatable"  # key of `evidence`: such a trial has shown that the script does not repeat itself
+)
 WARM_UP = "warm_up"  # key of `evidence`: the recovery includes a replacement's warm-up
 # Key of `evidence`: a spare had begun that warm-up during the wait. Also a note, with the "workers" that begin one.
 EARLY_WARM_UP = "early_warm_up"
@@ -329,15 +336,19 @@ class Incident:
         if rank not in self.compared_ranks or result.has_new_samples or differs_clearly(result):
             self.compared_ranks[rank] = result
 
+    def trusts_first_attempt(self) -> bool:
+        """Return False if the fault may have changed the failed step's values, which collectives spread to all ranks."""
+        causes = {self.cause, *(victim.cause for victim in self.victims)}
+        return causes.isdisjoint(_MAY_CORRUPT) and NAN not in self.evidence
+
     def judge_comparisons(self) -> None:
         """Call after `close`. A clear difference makes the recovery inexact, and any other one unverified."""
         if self.resolution not in RECOVERED or (self.resolution == "moved" and not self.compared_ranks):
             return
-        # One rank's wrong values reach the others through collectives.
-        causes = {self.cause, *(victim.cause for victim in self.victims)}
-        trusts_first = causes.isdisjoint(_MAY_CORRUPT) and NAN not in self.evidence
+        is_unrepeatable = UNREPEATABLE in self.evidence
+        trusts_first = self.trusts_first_attempt() and not is_unrepeatable
         self.comparison = summarize_comparisons(self.compared_ranks, trusts_first=trusts_first)
-        reason = why_not_bit_exact(self.comparison)
+        reason = UNREPEATABLE_SCRIPT if is_unrepeatable else why_not_bit_exact(self.comparison)
         if reason and self.comparison["result"] == "different":
             self.mark_inexact(reason)
         elif reason:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from keepstep.core.causes import RecoveryFault
 from keepstep.core.failure_reports import RESTORE_CRASHED
 from keepstep.core.state.incident import EARLY_WARM_UP, RESTORE_FAILURES, Incident
 from keepstep.core.state.membership import Place
@@ -107,7 +108,8 @@ class RecoveryState:
         in_place: By survivor that has exited, its successor on the same slot.
         in_place_until_s: How long such a successor waits for a killed worker to leave the slot.
         unrestorable: Why no worker can restore a vacant rank.
-        snapshot_failed: Whether the cause lies in the rank's snapshot, and not in its warm-up.
+        faults: The ways in which the recovery into the newest generation has failed.
+        is_script_unrepeatable: Workers have repeated a step from the same snapshot with different results.
         last_exit_s: When a worker last left each slot.
         last_incident: The incident that has closed last.
     """
@@ -120,7 +122,8 @@ class RecoveryState:
     in_place: dict[int, int | None] = field(default_factory=dict)
     in_place_until_s: float = 0.0
     unrestorable: str | None = None
-    snapshot_failed: bool = False
+    faults: set[RecoveryFault] = field(default_factory=set)
+    is_script_unrepeatable: bool = False
     last_exit_s: dict[Place, float] = field(default_factory=dict)
     last_incident: Incident | None = None
     measured: MeasuredRecovery = field(default_factory=MeasuredRecovery)
@@ -164,7 +167,7 @@ class RecoveryState:
         self.failure_report = None
         self.gather_until_s = None
         self.unrestorable = None
-        self.snapshot_failed = False
+        self.faults = set()
 
 
 @dataclass(slots=True, kw_only=True)

@@ -20,7 +20,7 @@ from keepstep.worker.mirror.transport.client import MirrorReader
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.recovery.fetch import fetch_record
 from keepstep.worker.session.recovery.mirror_lookup import MirrorLookup
-from keepstep.worker.session.recovery.recovery_steps import TransferResult
+from keepstep.worker.session.recovery.recovery_steps import TransferResult, fail_if_wrong
 from keepstep.worker.tensors import rng, serialization
 
 _CANNOT_GO_BACK = "values/cannot-go-back"  # set if some rank cannot return to the previous step
@@ -97,6 +97,7 @@ class ModelAwareRebuilder:
         if rebuilt.inexact:
             session.protected.inexact.mark(rebuilt.inexact, once=True)
         self._load_rank_state(lineage, values, record)
+        fail_if_wrong(session, has_trained=False)
         session.dispatch(CopyCompleted())
         session.segment.step = session.machine.step_count
         seconds = time.monotonic() - started_s

@@ -191,5 +191,3 @@ class Recovery:
             )
         report_received(session, generation, copied)
         report_inexact(session, "; ".join(session.protected.inexact.reasons()))
-        if not copied.bit_exact:
-            session.log("this rank's per-rank state was not found; training continues, but not bit-exactly")

@@ -28,7 +28,7 @@ from keepstep.wire.transport.tls import TlsFiles
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.recovery import device_transfer
 from keepstep.worker.session.recovery.fetch import fetch_record
-from keepstep.worker.session.recovery.recovery_steps import TransferResult
+from keepstep.worker.session.recovery.recovery_steps import TransferResult, fail_if_wrong
 from keepstep.worker.session.recovery.state_server import start_state_server
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import rng, serialization
@@ -198,20 +198,21 @@ class StateExchange:
             session, self._faults, list(addresses.values()), key, manifest, tls, own, gradients, waiting
         )
         device_transfer.release_sources(session)
-        bit_exact = self._load_rank_state(manifest, lineage.digest)
+        self._load_rank_state(manifest, lineage.digest)
+        fail_if_wrong(session, has_trained=False)
         session.dispatch(CopyCompleted())
         # Attribute a later failure to this step, not step 0.
         session.segment.step = session.machine.step_count
         store.set(f"copied/{session.worker}", b"1")
-        return TransferResult(result.bytes, time.monotonic() - started_s, tuple(addresses), bit_exact)
+        return TransferResult(result.bytes, time.monotonic() - started_s, tuple(addresses), bit_exact=True)
 
     def _fetch_extras(self, lineage: str) -> bytes:
         assert self._session.rank is not None
         data = fetch_record(self._session, self._session.rank, lineage).data
         return b"" if data is None else decode_record(data)["annex"]
 
-    def _load_rank_state(self, manifest: TransferManifest, lineage: str) -> bool:
-        """Load the non-tensor values and the state record. Return False if no matching record exists."""
+    def _load_rank_state(self, manifest: TransferManifest, lineage: str) -> None:
+        """Load the non-tensor values and the state record, without which the recovery is wrong."""
         session = self._session
         shared = serialization.from_bytes(manifest.values)
         self._recorder.forget()
@@ -222,16 +223,12 @@ class StateExchange:
         assert rank is not None
         answer = fetch_record(session, rank, lineage)
         if answer.data is None:
-            session.log(f"no per-rank state of rank {rank} for step {manifest.step}: {answer.detail}")
-            session.protected.inexact.mark("its per-rank state was lost", once=True)
-            self._set_position(manifest.step, shared["cursor"], shared["closed"], own=False)
-            rng.restore(shared["rng"])
-            return False
+            session.inexact.mark_wrong(f"its per-rank state of step {manifest.step} is lost: {answer.detail}")
+            return
         record = self._recorder.load(answer.data)
         self.replicas.after_copy(manifest.step, record["annex"], shared["replica"])
         self._set_position(manifest.step, record["cursor"], record["closed"], own=True)
         rng.restore(record["rng"])
-        return True
 
 
 def copy_in_place(

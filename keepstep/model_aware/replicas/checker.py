@@ -293,8 +293,7 @@ class ReplicaChecker:
         self._bases = {step: source["base"]}
         unverified = self._unverified.union(source["diverged"]) - restored - self._extras.covered(extras)
         if lost := sorted(unverified.union(name for name, exact in differed.items() if not exact)):
-            self._warn(
-                f"{list_names(lost)} differs between ranks and could not be restored exactly: {FIX}",
-                once=True,
+            self._protected.inexact.mark_wrong(
+                f"{list_names(lost)} differs between ranks and could not be restored exactly: {FIX}"
             )
         self._protected.diverged.pending.extend([*differed, *source["diverged"]])

@@ -76,7 +76,7 @@ class Diverged:
         saved = {*spec, *state["objects"]}
         self.add(saved)
         if missing := sorted(saved - tensors.keys() - objects.keys()):
-            protected.inexact.mark(
+            protected.inexact.mark_wrong(
                 f"the replacement has not registered {list_names(missing)}: with init(symmetric=True), register it "
                 "on every rank"
             )

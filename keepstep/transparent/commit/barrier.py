@@ -81,6 +81,8 @@ class TransparentBarrier:
             assert generation is not None
             if not session.groups.observing:
                 self._verifier.verify_if_due()
+                if self._verifier.hold_back_step():
+                    continue
             veto = None if point is None else self._retry.barrier_signal(generation.number)
             # A vetoed update gets no snapshot and no mirror's entry, so that no recovery can reach it.
             is_stored = veto is None and record is not None and self._snapshots.store(record, lineage)
@@ -88,7 +90,9 @@ class TransparentBarrier:
                 self._mirror.before_barrier(point, lineage, stored=is_stored)
             # A migration's source and its target must not write the same files.
             self._recovery.migration.before_barrier(
-                restorable=is_stored and not self._collectives.saves.any_running
+                restorable=is_stored
+                and not self._collectives.saves.any_running
+                and self._verifier.may_migrate()
             )
             self._faults.at("gate")
             if (outcome := self._attempt(generation, point, veto, condition)) is not None:

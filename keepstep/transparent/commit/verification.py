@@ -1,18 +1,26 @@
-"""`RecoveryVerifier`: tells the open incident what a recovery has assumed, and why it may be inexact."""
+"""`RecoveryVerifier`: keeps a wrong recovery from committing, and reports what a recovery has assumed."""
 
 from __future__ import annotations
 
+from keepstep import clock
+from keepstep.core.actions import AcceptStep
+from keepstep.core.events import StepDiffered
+from keepstep.core.repeated_step import digest_of_attempt, needs_trial
 from keepstep.core.replicas.comparison import list_names
 from keepstep.core.types import Course
-from keepstep.transparent import library_limits
+from keepstep.exit_codes import EXIT_STRANDED
+from keepstep.transparent import library_limits, step_values
 from keepstep.transparent.capture import ScriptState
 from keepstep.transparent.census.service import LIBRARY_STATE, Census
 from keepstep.transparent.commit.self_checks import FIRST_COMMUNICATION, MAX_LISTED, CommitChecks
 from keepstep.transparent.problems import list_reasons
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.takeover.recovery import RecoveryThread
-from keepstep.worker.session.recovery.recovery_steps import report_assumed, report_inexact
+from keepstep.wire.memory.shared_memory import Phase
+from keepstep.worker.session.recovery.recovery_steps import fail_if_wrong, report_assumed, report_inexact
 from keepstep.worker.session.session import Session
+from keepstep.worker.session.timeouts import timeout_s
+from keepstep.worker.tensors import rnn_dropout
 
 MAX_ASSUMED = 32  # variables that an incident names, and inputs
 
@@ -33,6 +41,8 @@ class RecoveryVerifier:
         self._recovery = recovery
         self._census = census
         self._checks = checks
+        self._accepted_step = -1
+        session.subscribe(AcceptStep, self._on_accept)
 
     def report_assumptions(self, inputs: RankInputs) -> None:
         """After a takeover, report what the restored snapshot had not checked, and which inputs have changed."""
@@ -64,16 +74,73 @@ class RecoveryVerifier:
             if not self._recovery.verification_due:
                 return
             self._recovery.verification_due = False
-        report_inexact(session, self._script.tensors.restore.verify_recovery())
+            courses = self._recovery.unverified_courses
+            self._recovery.unverified_courses = set()
+        inexact = session.inexact
+        if reason := self._script.tensors.restore.verify_recovery():
+            inexact.mark(reason, once=True)
         # The controller may have begun this recovery before it learned that the step was unprotected.
         if self._checks.is_update_unrepeatable:
-            report_inexact(session, FIRST_COMMUNICATION)
-        plan = session.machine.recovery_plan
-        rebuilt = plan is not None and Course.REBUILD in plan.courses.values()
+            inexact.mark(FIRST_COMMUNICATION, once=True)
         # Nothing can be compared with a rank that has no replica, but it ran the same code as this one.
-        if rebuilt and (written := self._script.tensors.restore.missed_writes()):
-            report_inexact(
-                session, f"the script changed {list_names(written)} without the snapshots noticing"
+        if Course.REBUILD in courses and (written := self._script.tensors.restore.missed_writes()):
+            inexact.mark_wrong(f"the script changed {list_names(written)} without the snapshots noticing")
+        has_restored = not courses.isdisjoint((Course.RECEIVE, Course.REBUILD))
+        generation = session.machine.generation
+        is_migration = (
+            generation is not None and generation.planned
+        )  # its source has checked its own snapshot
+        if has_restored and not is_migration and (missed := self._script.heap.scan_all()):
+            inexact.mark_wrong(f"the snapshots missed a change in {list_reasons(missed, MAX_LISTED)}")
+        # These are variables of libraries, of which many are caches.
+        if missed := self._census.scan(session.machine.step_count):
+            inexact.mark(f"the snapshots missed a change in {list_reasons(missed, MAX_LISTED)}", once=True)
+
+    def may_migrate(self) -> bool:
+        """Return False if this rank is about to migrate, and its snapshot may lack a recent change.
+
+        The switch then waits for a later step, because a wrong restore would roll back a healthy job.
+        """
+        plan = self._session.machine.planned
+        return plan is None or self._session.worker not in plan.donors or not self._script.heap.scan_all()
+
+    def hold_back_step(self) -> bool:
+        """Exit if the recovery is wrong, or let the controller judge a repeated step that differs.
+
+        Call before the step's record is stored. Returns True after a wait, in which a recovery may have happened.
+        """
+        session = self._session
+        fail_if_wrong(session, has_trained=True)
+        step = session.machine.step_count
+        comparison = step_values.recorder.comparison
+        if comparison is None or self._accepted_step >= step:
+            return False
+        # Another dropout mask is no reason to end a job, and it explains any loss.
+        if not comparison.batches_differ and rnn_dropout.why_unrestorable():
+            return False
+        if not needs_trial(comparison, has_known_gap=bool(session.inexact.reasons())):
+            return False
+        report_inexact(session, "; ".join(session.inexact.reasons()))
+        session.segment.enter(Phase.WAITING)
+        session.link.send(
+            StepDiffered(
+                worker=session.worker,
+                generation=session.generation_number,
+                step=step,
+                comparison=comparison,
+                result=digest_of_attempt(step_values.recorder.ended),
             )
-        if missed := [*self._script.heap.scan_all(), *self._census.scan(session.machine.step_count)]:
-            report_inexact(session, f"the snapshots missed a change in {list_reasons(missed, MAX_LISTED)}")
+        )
+        limit_s = timeout_s(session, "setup")
+        with session.lock:
+            is_over = clock.wait_for(
+                session.lock, lambda: self._accepted_step >= step or session.released, limit_s
+            )
+        if not is_over:
+            session.terminate(f"step {step} was not accepted within {limit_s:g} s", status=EXIT_STRANDED)
+        return True
+
+    def _on_accept(self, message: AcceptStep) -> None:
+        with self._session.lock:
+            self._accepted_step = max(self._accepted_step, message.step)
+            self._session.lock.notify_all()

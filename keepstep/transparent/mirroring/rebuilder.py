@@ -157,7 +157,8 @@ class TransparentRebuilder:
         with self._reading(lineage) as reader:
             source = Stash(reader)
             inexact = self._tensors.restore.receive_stored(source)
-        inexact += filter(None, [source.why_inexact(self._tensors.mirroring.mirrored_optimizers())])
+        if why_wrong := source.why_inexact(self._tensors.mirroring.mirrored_optimizers()):
+            self._session.inexact.mark_wrong(why_wrong)
         if not source.has_checksum:
             report_assumed(self._session, [STASHED_TENSORS])
         for reason in inexact:

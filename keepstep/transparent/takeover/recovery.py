@@ -12,7 +12,7 @@ from typing import NoReturn, Protocol
 
 import torch
 
-from keepstep.core.types import Generation, Vote
+from keepstep.core.types import Course, Generation, Vote
 from keepstep.core.worker import takeover
 from keepstep.core.worker.events import (
     CastVote,
@@ -70,6 +70,7 @@ class RecoveryThread:
     Attributes:
         receiver: Set in a replacement until it has its state.
         verification_due: A recovery has happened since the training thread last cleared this.
+        unverified_courses: What the members have done in those recoveries.
     """
 
     def __init__(
@@ -97,6 +98,7 @@ class RecoveryThread:
         self.early_abort = EarlyAbort(session, reconnector, tensors, mirror)
         self.receiver: Receiver | None = None
         self.verification_due = False
+        self.unverified_courses: set[Course] = set()
 
     def start(self) -> None:
         """Start the thread, on the caller's GPU. Call at a commit point, when the script has selected it."""
@@ -240,6 +242,7 @@ class RecoveryThread:
             self._settled = own.generation
             # The training thread checks the copied tensors at its next commit point, and then reports the resumption.
             self.verification_due = True
+            self.unverified_courses.update(own.recovery_plan.courses.values())
             self._progress.resumption_due = True
             session.lock.notify_all()
 

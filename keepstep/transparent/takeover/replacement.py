@@ -8,6 +8,7 @@ from typing import NamedTuple, NoReturn
 
 from torch.optim import Optimizer
 
+from keepstep.core.causes import RecoveryFault
 from keepstep.core.events import RestoreFailed
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import CopyCompleted, CopyStarted, RebuildState, ReceiveState
@@ -35,7 +36,7 @@ from keepstep.transparent.takeover.warmup import WarmUp
 from keepstep.transparent.tensors.restoring.rebuild import exceeds_replica
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.session.recovery.fetch import fetch_newest_record, fetch_record, retry_lookup
-from keepstep.worker.session.recovery.recovery_steps import report_inexact, report_received
+from keepstep.worker.session.recovery.recovery_steps import fail_if_wrong, report_inexact, report_received
 
 MAX_LISTED = 3
 
@@ -78,16 +79,24 @@ class Replacement(StateSource):
         script.tensors.restore.learn_replicas(self.record.state.tensors)
         sandbox.load_history(self._loaded_history)
 
-    def fail(self, reason: str, *, retry: bool = False) -> NoReturn:
+    def fail(
+        self, reason: str, *, retry: bool = False, fault: RecoveryFault = RecoveryFault.SNAPSHOT
+    ) -> NoReturn:
         """Tell the controller that this rank cannot be restored, and exit."""
         session = self._session
         differences = after_warm_up(process_inputs().known)
         if other_inputs := list_reasons([*differences.reported, *differences.listed], MAX_LISTED):
             reason = f"{reason[:1500]}; {other_inputs}"
         session.link.deliver(
-            RestoreFailed(worker=session.worker, rank=self._rank, reason=reason[:2000], retry=retry)
+            RestoreFailed(
+                worker=session.worker, rank=self._rank, reason=reason[:2000], retry=retry, fault=fault
+            )
         )
         session.terminate(f"cannot restore rank {self._rank}: {reason}", status=EXIT_WARMUP_FAILED)
+
+    def on_diverged(self, reason: str) -> NoReturn:
+        """Fail because the repeated step issues other collectives than the other ranks. Any thread."""
+        self.fail(reason, fault=RecoveryFault.REPEATED_STEP)
 
     # ---- the training thread --------------------------------------------------------------------
 
@@ -169,6 +178,7 @@ class Replacement(StateSource):
     def completing_update(self) -> Iterator[None]:
         with self._rebuilder.completing_update():
             yield
+            fail_if_wrong(self._session, has_trained=False)
         self._wait_for(lambda: self._recovery.receiver is None)
 
     def resume(self, optimizer: Optimizer) -> None:
@@ -178,6 +188,9 @@ class Replacement(StateSource):
 
     def mark_inexact(self, reason: str) -> None:
         self._session.inexact.mark(reason, once=True)
+
+    def mark_wrong(self, reason: str) -> None:
+        self._session.inexact.mark_wrong(reason)
 
     @contextlib.contextmanager
     def handling_errors(self) -> Iterator[None]:
@@ -227,6 +240,7 @@ class Replacement(StateSource):
                     result = self._script.tensors.restore.receive(action)
         except RestoreError as error:
             self.fail(str(error))
+        fail_if_wrong(session, has_trained=False)  # before this worker could serve its tensors or save them
         with session.lock:
             if not session.is_current(generation):
                 return False

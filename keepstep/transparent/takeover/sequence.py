@@ -16,9 +16,8 @@ Failures: no phase can be undone, so an error ends the process.
     WARM_UP, RESTORE_HEAP    The job rolls back or ends    The checkpoint is rejected  "unrestorable"
     LOAD_TENSORS             A new generation repeats it,  The same. An older one      "unrestorable"
                              unless no copy is valid       replaces a damaged one
-    An inexact result        The incident says why         A warning                   "failed"
-
-UPDATE and RESUME report other tensors or batches than the rank's as an inexact result.
+    Wrong tensors            The job rolls back or ends    A warning                   "failed"
+    Any other difference     The repeated step decides     A warning                   "failed"
 """
 
 from __future__ import annotations
@@ -82,6 +81,10 @@ class StateSource(Protocol):
     def mark_inexact(self, reason: str) -> None:
         """Report that the state may differ from the rank's."""
 
+    def mark_wrong(self, reason: str) -> None:
+        """Report that the tensors are known to differ from the rank's."""
+        self.mark_inexact(reason)
+
     def handling_errors(self) -> contextlib.AbstractContextManager[object]:
         """Return the context of all phases. It ends the process on an error, or passes it on to the script."""
 
@@ -133,7 +136,8 @@ class Takeover:
         with self._source.handling_errors():
             with self._source.completing_update():
                 tensors.after_update(optimizer)
-                self._mark_inexact(self._mirror.why_inexact(tensors.mirroring.mirrored_optimizers()))
+                if reason := self._mirror.why_inexact(tensors.mirroring.mirrored_optimizers()):
+                    self._source.mark_wrong(reason)
             self._mirror = None
             self._resume(optimizer)
 

@@ -18,7 +18,6 @@ from keepstep.transparent.tensors.serving import interception
 from keepstep.transparent.tensors.state_part import StateContext, TensorStatePart
 from keepstep.transparent.tensors.state_restore import StateRestore
 from keepstep.transparent.tensors.storages import embedding_tables, pages
-from keepstep.worker.session.recovery.recovery_steps import report_inexact
 
 
 class StateCapture(TensorStatePart):
@@ -101,7 +100,7 @@ class StateCapture(TensorStatePart):
             self._capturer.current = self._capturer.begin(optimizer, scratch)
             stand_ins = self._served.gradients.stand_ins(self._capturer.stepping)
         if stand_ins:
-            report_inexact(self._session, f"the gradients of {list_names(stand_ins)} were lost")
+            self._session.inexact.mark_wrong(f"the gradients of {list_names(stand_ins)} were lost")
 
     def abandon_capture(self) -> None:
         """Call instead of `after_capture` if the capture was interrupted."""

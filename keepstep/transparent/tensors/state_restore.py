@@ -161,6 +161,8 @@ class StateRestore(TensorStatePart):
             except TransferError:
                 if not attempts_left or session.copying.is_set():
                     raise
+        if copied.why_wrong:
+            session.inexact.mark_wrong(copied.why_wrong)
         if not self.has_received and (reason := advance_generators(copied.update.generators)):
             copied.inexact.append(reason)
         with served_state.lock:
@@ -178,7 +180,10 @@ class StateRestore(TensorStatePart):
             return self._served.slots.missed_writes()
 
     def verify_recovery(self) -> str | None:
-        """Check the last recovery, and return why it was inexact. Every rank calls this at the next commit point."""
+        """Check the last recovery, and return why it was inexact. Every rank calls this at the next commit point.
+
+        If the tensors differ, it also marks the recovery as wrong.
+        """
         served_state, unverified, self._unverified = self._served, self._unverified, None
         self._serving.source.reach_commit_point()
         reasons: list[str | None] = []

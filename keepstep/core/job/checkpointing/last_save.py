@@ -12,7 +12,7 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from keepstep.core.actions import RescueCheckpoint, StayForCheckpoint
-from keepstep.core.causes import EndCause
+from keepstep.core.causes import EndCause, RecoveryFault
 from keepstep.core.events import CheckpointOffered, StopRequested
 from keepstep.core.failure_reports import SCRIPT
 from keepstep.core.job.checkpointing import notice
@@ -46,7 +46,7 @@ from keepstep.core.text import name_ranks
 def stop_requested(state: JobState, event: StopRequested, now_s: float) -> None:
     """Stop the job, after a save unless the request is urgent."""
     checkpoints = state.checkpoints
-    if event.hard or event.refusal or not (checkpoints.last or _can_save(state, may_be_training=True)):
+    if event.hard or event.refusal or not (checkpoints.last or can_save(state, may_be_training=True)):
         checkpoints.last = checkpoints.request = None
         stop_workers(state, event, now_s)
     elif checkpoints.last is None or checkpoints.last.restarts or checkpoints.last.ending:
@@ -71,7 +71,7 @@ def stop_requested(state: JobState, event: StopRequested, now_s: float) -> None:
 
 def save_to_shrink(state: JobState, reason: str, now_s: float) -> bool:
     """Begin an emergency save, after which `job.resizing` restarts the ranks. Returns False if none is possible."""
-    if not _can_save(state):
+    if not can_save(state):
         return False
     # The survivors never train again, so a later controller must not give their peers' ranks to spares.
     state.persist("note", {"about": "shrinking", "reason": reason})
@@ -107,7 +107,7 @@ def save_first(state: JobState, last: LastSave, now_s: float) -> bool:
     """Begin the save before an end or a rollback. If this returns False, there is none, and the caller goes ahead."""
     if state.checkpoints.last is not None:
         return True  # that save decides what follows
-    if not _can_save(state):
+    if not can_save(state):
         return False
     _persist(state, last)
     _begin(state, last, now_s)
@@ -124,11 +124,13 @@ def _persist(state: JobState, last: LastSave) -> None:
     state.persist("note", {"about": "giving_up", "save": last.body()})
 
 
-def _can_save(state: JobState, *, may_be_training: bool = False) -> bool:
-    """Return whether the ranks may hold steps that no checkpoint has."""
+def can_save(state: JobState, *, may_be_training: bool = False) -> bool:
+    """Return whether the ranks may hold steps that no checkpoint has, and that are not known to be wrong."""
     if state.config.checkpoints is None or state.checkpoints.loading is not None or why_cannot_save(state):
         return False
     if state.lifecycle.restarting or state.lifecycle.finishing or state.lifecycle.pending_exit:
+        return False
+    if RecoveryFault.LOST_STATE in state.recovery.faults:
         return False
     if may_be_training and state.transparent and state.progress.setup_over:
         return True  # resumed ranks train at once, but only the next heartbeat reports their steps

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from keepstep.core.actions import CommitCheckpoint, DiscardCheckpoint, SaveCheckpoint
+from keepstep.core.causes import RecoveryFault
 from keepstep.core.events import CheckpointCommitted, CheckpointStarted, CheckpointWritten
 from keepstep.core.failure_reports import LOOP, SCRIPT
 from keepstep.core.job.checkpointing.directory import REPEAT_S, directory_node, settings
@@ -218,7 +219,11 @@ def saved_outcome(state: JobState, step: int) -> LastSaveOutcome:
 
 def _advance_save(state: JobState, save: Save, now_s: float) -> None:
     complete = len(save.reported) == len(save.writers)
-    if now_s >= save.until_s:
+    if RecoveryFault.LOST_STATE in state.recovery.faults and save.is_last and not save.committer:
+        # A survivor may report that only after another failure has begun the save.
+        fail(state, save, "its state is known to be wrong", now_s)
+        abandon(state, save)
+    elif now_s >= save.until_s:
         limit = f"--checkpoint-timeout ({settings(state).timeout_s:g} s)"
         fail(state, save, f"it did not finish within {limit}", now_s)
         abandon(state, save)

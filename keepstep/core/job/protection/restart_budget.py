@@ -34,11 +34,17 @@ def may_restart_all(state: JobState, now_s: float) -> bool:
 def why_no_restart(state: JobState, now_s: float) -> str | None:
     """Return why all ranks may not start again, or None."""
     renew_budget(state, now_s)
-    config = state.config
     if needs_own_checkpoint(state):
         if protection(state).on and state.progress.setup_over:
             return f"as under torchrun, {NEEDS_FLAG}"
         return why_no_script_restart(state, now_s)
+    return why_no_budget(state, now_s)
+
+
+def why_no_budget(state: JobState, now_s: float) -> str | None:
+    """Return why all ranks may not start again even from a checkpoint, or None."""
+    renew_budget(state, now_s)
+    config = state.config
     if state.restarts.counted < config.max_restarts or config.observe:
         return None
     return f"the job has already been restarted {state.restarts.counted} times (max restarts {config.max_restarts})"

@@ -395,6 +395,10 @@ def _record_result(state: JobState, event: DrillFinished, result: str, detail: s
         state.log(f"{text}. {_CONSEQUENCE}", "error")
     elif result == STEPS_DIFFER:
         text += f". Failures are recovered and no step is lost; recoveries are unverified. {_SUGGESTION}"
+        if not only_floats:
+            text += (
+                ". If the snapshots lack state that changes the batches or the loss, a failure ends the job"
+            )
         if is_first_warning:
             state.log(text, "warning")
         elif only_floats and not had_differed:

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from keepstep.core.actions import RefuseRetry
+from keepstep.core.causes import RecoveryFault
 from keepstep.core.events import ExceptionRaised, RestoreFailed, ScriptFailed
 from keepstep.core.job.checkpointing.last_save import save_before_ending
 from keepstep.core.job.ending.shutdown import script_failed
@@ -172,16 +173,18 @@ def _was_retried(state: JobState, error: ExceptionRaised) -> bool:
 
 
 def _fail_recovery(state: JobState, errors: Sequence[ExceptionRaised], now_s: float) -> None:
-    """Roll back or end the job, as for any rank that cannot be restored. The script's own error would recur then."""
+    """Fall back as for any rank that cannot be restored. If the error is the script's own, it recurs then."""
     for error in errors:
         state.log(
             f"{state.name(error.worker)}: {error_line(error.summary)}\n{error.traceback}".rstrip(), "error"
         )
         _note_repetition(state, error)
-        state.recovery.last_exit_code = error.exit_code
         reason = f"it raised an exception while it repeated step {error.step} ({error_line(error.summary)})"
         failure = RestoreFailed(
-            worker=error.worker, rank=state.member_ranks[error.worker], reason=reason, retry=False
+            worker=error.worker,
+            rank=state.member_ranks[error.worker],
+            reason=reason,
+            fault=RecoveryFault.REPEATED_STEP,
         )
         restore_failed(state, failure, now_s)
 

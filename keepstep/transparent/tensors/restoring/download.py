@@ -13,7 +13,6 @@ from torch import Tensor
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors.serving.source import (
-    DIFFERED,
     FINGERPRINTS,
     VERIFY,
     fingerprints_key,
@@ -215,7 +214,7 @@ class ReplicaConnection(Connection):
 def verify(session: Session, source: int, address: str, own: Mapping[str, Tensor]) -> str | None:
     """Compare what was copied from live memory with the source, when both have run the next segment.
 
-    Differences are repaired, which keeps the replicas equal. Returns None or why the recovery was inexact.
+    A difference marks the recovery as wrong. Returns None or why the recovery was inexact.
     """
 
     def is_gone() -> bool:
@@ -234,13 +233,11 @@ def verify(session: Session, source: int, address: str, own: Mapping[str, Tensor
         return f"its tensors could not be compared with those of worker {source} ({error})" if own else None
     theirs = zip(manifest.tensors, values["fingerprints"], strict=True)
     differing = [spec.name for spec, value in theirs if fingerprints.get(spec.name, value) != value]
-    if not differing:
-        missed = values["missed"]
-        return f"the script changed {list_names(missed)} without the snapshots noticing" if missed else None
-    reason = f"the script wrote {list_names(differing)} in a way that Keepstep missed"
-    try:
-        connection.download(verification_key(step), manifest, {name: own[name] for name in differing})
-        connection.notify(DIFFERED, step)
-    except (TransferError, RestoreError) as error:
-        return f"{reason}, and the replicas now differ ({error})"
-    return f"{reason}, so one step used other values; they were copied again"
+    if differing:
+        reason = f"the script wrote {list_names(differing)} in a way that Keepstep missed"
+    elif missed := values["missed"]:
+        reason = f"the script changed {list_names(missed)} without the snapshots noticing"
+    else:
+        return None
+    session.inexact.mark_wrong(reason)
+    return reason

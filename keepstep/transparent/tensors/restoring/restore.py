@@ -47,6 +47,7 @@ class Copied:
         unguarded: Names of the regions that came from the source's live memory.
         missing: Names of the gradients for which zeros stand in.
         torn: The regions do not match their samples, so the copy must be repeated.
+        why_wrong: The one of the `inexact` reasons that shows the training state to differ.
     """
 
     update: UpdateValues
@@ -57,6 +58,7 @@ class Copied:
     volatile: list[str]
     torn: bool
     inexact: list[str] = field(default_factory=list)
+    why_wrong: str | None = None
 
 
 class TensorRestore:
@@ -234,10 +236,11 @@ class TensorRestore:
         update = UpdateValues(values["digests"], values["generators"], encoded=values["optimizers"])
         copied = Copied(update, layout, size_bytes, list(expected), missing, values["volatile"], torn)
         if overwritten:
-            copied.inexact.append(
+            copied.why_wrong = (
                 f"the replica's script had overwritten {list_names(overwritten)} since the last update, and no "
                 "copy was made in time. Write with a method such as copy_(), and leave host memory for a copy"
             )
+            copied.inexact.append(copied.why_wrong)
         if unfilled := sorted(self.binder.storages.keys() - regions.keys()):
             if any(f"/{StorageRole.PARAMETER.value}/" in name for name in unfilled):
                 raise RestoreError(f"the replica no longer has {list_names(unfilled)}")

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from keepstep.worker.session.session import Session
 
 MAX_SOURCES = 3  # that a target tries in turn
-VERIFY, DIFFERED = "verify", "differed"  # notes from a target, with the step count as their number
+VERIFY = "verify"  # a note from a target, with the step count as its number
 FINGERPRINTS = "fingerprints"  # a note with the offer's serial number
 
 
@@ -183,12 +183,9 @@ class TensorSource:
     def _on_note(self, key: str, number: int | None) -> None:
         """Handle a target's note on a server thread. An OSError rejects it."""
         with self._lock:
-            if key in (VERIFY, DIFFERED):
+            if key == VERIFY:
                 if number != self._session.machine.step_count:
                     raise OSError("this source is at another step")
-                if key == DIFFERED:
-                    self._served.retention.distrust()
-                    return
                 self._verification_asked = True
                 threading.Thread(target=self._offer_verification, name="keepstep-verify", daemon=True).start()
                 return

@@ -18,6 +18,7 @@ from keepstep.core.events import (
     RecoveryAssumed,
     RecoveryInexact,
     RecoveryPlanned,
+    RestoreFailed,
     Resumed,
     StateReceived,
 )
@@ -31,6 +32,7 @@ from keepstep.core.worker.events import (
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.core.worker.recovery_plan import VoteTally, count_votes
 from keepstep.errors import KeepstepError, ProtectionError, UsageError
+from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.wire import codec
 from keepstep.worker.groups.barriers import LocalBarrier
 from keepstep.worker.groups.cuda_group import CommunicatorSetupError
@@ -172,6 +174,32 @@ def report_inexact(session: Session, reason: str | None) -> None:
         session.link.send(
             RecoveryInexact(worker=session.worker, generation=generation.number, reason=reason[:2000])
         )
+
+
+def fail_if_wrong(session: Session, *, has_trained: bool) -> None:
+    """Report a recovery that is known to be wrong, and exit. Call before its state is stored, mirrored or committed.
+
+    Args:
+        has_trained: The worker has run a step with that state, so other ranks may have used its results.
+    """
+    generation = session.machine.generation
+    wrong = session.inexact.wrong
+    if wrong is None or generation is None:
+        return
+    if generation.fresh:  # a resume has warned about it, and no later recovery is to blame
+        session.inexact.take_reason()
+        return
+    assert session.rank is not None
+    session.link.deliver(
+        RestoreFailed(
+            worker=session.worker,
+            rank=session.rank,
+            reason=wrong.reason[:2000],
+            fault=wrong.fault,
+            has_trained=has_trained,
+        )
+    )
+    session.terminate(f"the recovery is wrong: {wrong.reason}", status=EXIT_WARMUP_FAILED)
 
 
 def report_assumed(

@@ -19,7 +19,12 @@ from keepstep.core.events import (
 from keepstep.core.failure_reports import NODE_FILES
 from keepstep.core.job.protection.self_checks import protection
 from keepstep.core.state.incident import announced_after_s, incident_from_body
-from keepstep.exit_codes import EXIT_RESTART_IN_PLACE, EXIT_SANDBOX_REMOVED, EXIT_WARMUP_FAILED
+from keepstep.exit_codes import (
+    EXIT_RECOVERY_FAILED,
+    EXIT_RESTART_IN_PLACE,
+    EXIT_SANDBOX_REMOVED,
+    EXIT_WARMUP_FAILED,
+)
 from keepstep.ledger.incidents import IncidentIndex, labeled_phases
 from keepstep.ledger.status import live_status
 from tests.unit.core.harness import Job, of
@@ -150,11 +155,11 @@ def received(job: Job, rank: int) -> StateReceived:
     return StateReceived(worker=worker, generation=number, transfer_s=0.0, bytes=1, sources=())
 
 
-def test_a_rank_that_cannot_be_restored_ends_the_job_with_its_exit_code() -> None:
+def test_a_rank_that_cannot_be_restored_ends_the_job_with_the_code_of_a_failed_recovery() -> None:
     job = training()
     kill_rank(job, 1)
     [end] = of(EndJob, job.send(RestoreFailed(worker=2, rank=1, reason="it has no snapshot")))
-    assert end.exit_code == 137 and "it has no snapshot" in end.reason
+    assert end.exit_code == EXIT_RECOVERY_FAILED and "it has no snapshot" in end.reason
     assert len(job.persisted("incident_closed")[0]["victims"]) == 1
 
 
@@ -180,7 +185,7 @@ def test_a_warm_up_is_tried_three_times(status: int) -> None:
         job.die(job.generation.ranks[1], status=status)
         wait_for_ranks(job)
     [end] = of(EndJob, job.past)
-    assert end.exit_code == 137 and "during its warm-up" in end.reason
+    assert end.exit_code == EXIT_RECOVERY_FAILED and "during its warm-up" in end.reason
 
 
 @pytest.mark.parametrize("number", [signal.SIGSEGV, signal.SIGKILL, signal.SIGBUS])

@@ -9,7 +9,7 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 
-from keepstep.core.types import Generation, Vote
+from keepstep.core.types import Course, Generation, Vote
 from keepstep.core.worker import events
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.core.worker.recovery_plan import count_votes
@@ -48,6 +48,7 @@ HEALTHY_ATTRIBUTES = {
     "mirror.covered": False,
     "routes.waypoint_count": 0,
     "tensors.peers.is_alone": False,
+    "values.comparison": None,
 }
 
 
@@ -64,6 +65,7 @@ class Recovery:
         self.start = parts.recovery.start
         self.migration = parts.migration
         self.verification_due = False
+        self.unverified_courses = set()
 
     @property
     def settled(self) -> bool:
@@ -152,18 +154,19 @@ class Rank:
         session.groups.set_state(aborted=False)
         session.dispatch(events.Connected(generation=generation.number))
 
-    def recover(self, *, peer_has_passed: bool = False) -> None:
+    def recover(self, *, peer_has_passed: bool = False, peer: Course = Course.RECEIVE) -> None:
         """Vote in a new generation. This rank keeps its step, or rolls forward if the peer has passed the barrier."""
         machine = self.session.machine
         number = machine.generation.number + 1
         lineage = machine.next_lineage if peer_has_passed else machine.lineage
         self._connect(Generation(number=number, ranks=(0, 1)))
         own = self.session.todo[-1].vote
-        peer = Vote(
+        peer_vote = Vote(
             worker=0, rank=0, shard="", held_shard="", step=lineage.step, lineage=lineage, attempt=None
         )
-        self.session.dispatch(events.VotesCounted(generation=number, tally=count_votes((peer, own))))
+        self.session.dispatch(events.VotesCounted(generation=number, tally=count_votes((peer_vote, own))))
         self.recovery.verification_due = True
+        self.recovery.unverified_courses |= {Course.KEEP, peer}
         self.progress.resumption_due = True
 
     def step(self, count: int = 1) -> None:

@@ -1,16 +1,22 @@
 """What a rank stores, checks and reports after a recovery."""
 
-import dataclasses
-
 import pytest
 
+from keepstep.core.actions import AcceptStep
+from keepstep.core.causes import RecoveryFault
 from keepstep.core.events import (
     RecoveryAssumed,
     RecoveryInexact,
+    RestoreFailed,
     Resumed,
+    StepDiffered,
 )
-from keepstep.core.types import Course
+from keepstep.core.repeated_step import SiteValue, StepComparison, StepValues
+from keepstep.core.types import Course, Generation
+from keepstep.core.worker.events import PlanAnnounced
+from keepstep.transparent.commit import verification
 from keepstep.transparent.commit.verification import MAX_ASSUMED
+from tests.support.transparent_session import Exited
 from tests.unit.transparent.commit.rank import record_at
 
 
@@ -36,7 +42,6 @@ def test_resumption_is_not_reported_while_another_failure_is_open(rank):
     ("check", "result"),
     [
         ("tensors.restore.verify_recovery", "ema differs"),
-        ("heap.scan_all", ["ema"]),
         ("census.scan", ["ema"]),
     ],
 )
@@ -48,14 +53,76 @@ def test_difference_is_reported_before_the_resumption(rank, check, result):
     assert "ema" in inexact.reason
 
 
-@pytest.mark.parametrize(("action", "reports"), [(Course.RECEIVE, 0), (Course.REBUILD, 1)])
-def test_missed_write_matters_only_if_a_rank_was_rebuilt(rank, action, reports):
-    rank.parts.tensors.restore.missed_writes.return_value = ["ema"]
-    rank.recover()
-    machine = rank.session.machine
-    machine.recovery_plan = dataclasses.replace(machine.recovery_plan, courses={0: action, 1: Course.KEEP})
+@pytest.mark.parametrize(
+    ("check", "peer"), [("heap.scan_all", Course.RECEIVE), ("tensors.restore.missed_writes", Course.REBUILD)]
+)
+def test_missed_change_fails_the_recovery_before_the_step_is_stored(rank, check, peer):
+    rank.parts.configure_mock(**{f"{check}.return_value": ["ema"]})
+    rank.recover(peer=peer)
+    rank.recover(peer=Course.KEEP)  # a later generation does not undo the restore
+    with pytest.raises(Exited):
+        rank.step()
+    (failed,) = rank.session.sent(RestoreFailed, Resumed)
+    assert "ema" in failed.reason and failed.has_trained and failed.fault is RecoveryFault.LOST_STATE
+    assert not rank.stored_digests() and not rank.contributions() and not rank.count("mirror.before_barrier")
+
+
+@pytest.mark.parametrize(
+    ("check", "peer"), [("heap.scan_all", Course.KEEP), ("tensors.restore.missed_writes", Course.RECEIVE)]
+)
+def test_missed_change_is_harmless_unless_a_rank_was_restored_without_it(rank, check, peer):
+    rank.parts.configure_mock(**{f"{check}.return_value": ["ema"]})
+    rank.recover(peer=peer)
     rank.step()
-    assert len(rank.session.sent(RecoveryInexact)) == reports
+    assert list(map(type, rank.session.sent(RestoreFailed, RecoveryInexact, Resumed))) == [Resumed]
+
+
+@pytest.mark.parametrize("missed", [[], ["ema"]])
+def test_migration_waits_for_a_snapshot_that_has_missed_no_change(rank, missed):
+    rank.parts.heap.scan_all.return_value = missed
+    plan = Generation(number=1, ranks=(0, 2), donors={1: 1}, planned=True)
+    rank.session.dispatch(PlanAnnounced(generation=plan))
+    rank.step()
+    rank.parts.migration.before_barrier.assert_called_once_with(restorable=not missed)
+
+
+def repeat_with(rank, **comparison):
+    rank.parts.values.comparison = StepComparison(**comparison)
+    rank.parts.values.ended = StepValues(losses=[SiteValue(1, 0.5)])
+    rank.recover()
+
+
+@pytest.mark.parametrize(
+    ("comparison", "gap"),
+    [({"loss_difference": 0.1}, []), ({"batches_differ": True}, []), ({"loss_difference": 0.001}, ["ema"])],
+)
+def test_differing_step_is_neither_stored_nor_committed_until_it_is_accepted(rank, comparison, gap):
+    def accept():
+        assert not rank.stored_digests() and not rank.contributions()
+        rank.session.receive(AcceptStep(worker=1, step=0))
+
+    rank.parts.census.scan.return_value = gap
+    repeat_with(rank, **comparison)
+    rank.session.while_waiting.append(accept)
+    rank.step()
+    assert [report.step for report in rank.session.sent(StepDiffered)] == [0]
+    assert rank.session.machine.step_count == 1 and not rank.session.while_waiting
+
+
+def test_step_that_is_never_accepted_ends_the_worker(rank, monkeypatch):
+    monkeypatch.setattr(verification.clock, "wait_for", lambda *_: False)
+    repeat_with(rank, loss_difference=0.1)
+    with pytest.raises(Exited):
+        rank.step()
+    assert not rank.contributions()
+
+
+@pytest.mark.parametrize(("difference", "dropout"), [(0.001, None), (0.1, "the masks of lstm may differ")])
+def test_rounding_or_another_dropout_mask_holds_no_step_back(rank, monkeypatch, difference, dropout):
+    monkeypatch.setattr(verification.rnn_dropout, "why_unrestorable", lambda: dropout)
+    repeat_with(rank, batches_differ=False, loss_difference=difference)
+    rank.step()
+    assert not rank.session.sent(StepDiffered) and rank.session.machine.step_count == 1
 
 
 @pytest.mark.parametrize(

@@ -97,6 +97,13 @@ def unusable_snapshot(job):
     job.send(RestoreFailed(worker=2, rank=1, reason="another shape"))
 
 
+def use_up_restarts(job):
+    """Leave only the two restarts that replace the workers whose warm-up fails."""
+    job.state.restarts.counted = job.state.config.max_restarts - 2
+    job.state.restarts.last_s = job.now_s
+    job.state.restarts.last_step = STEP
+
+
 def serve_save(job, error=""):
     assert of(RescueCheckpoint, job.past) and not of(RefuseRetry, job.past), job.log_text()
     for request in of(RescueCheckpoint, job.past):
@@ -131,7 +138,10 @@ def end_of(job):
     ],
 )
 def test_steps_are_saved_or_counted(mode, fault, error, lost):
-    job = training(mode)
+    # A failed recovery restarts the ranks if the budget allows it.
+    job = training(mode, **{"max_restarts": 0} if fault is failed_generations else {})
+    if fault is failed_warm_ups:
+        use_up_restarts(job)
     fault(job)
     serve_save(job, error)
     end = end_of(job)
@@ -200,6 +210,15 @@ def test_rollback_saves_first(fault):
     assert job.persisted("incident_closed")[0]["steps_lost"] == 0
 
 
+@pytest.mark.parametrize("fault", [failed_warm_ups, failed_generations])
+def test_job_without_an_earlier_checkpoint_restarts_from_its_last_save(fault):
+    job = training()
+    fault(job)
+    serve_save(job)
+    job.find(stored(STEP, mode="transparent")).start_ranks().resume_all(STEP + 1)
+    assert job.persisted("incident_closed")[0]["steps_lost"] == 0 and not of(EndJob, job.past)
+
+
 @pytest.mark.parametrize("hardware", [False, True])
 def test_outage_on_all_ranks_restarts_them_for_free(hardware):
     job = training(max_restarts=0)
@@ -232,6 +251,7 @@ def test_required_protection_saves_first():
 
 def test_new_controller_completes_the_save():
     job = training()
+    use_up_restarts(job)
     failed_warm_ups(job)
     job.machine = JobMachine.resume(job.machine.config, of(Persist, job.past))
     job.past.clear()
