@@ -46,7 +46,7 @@ from keepstep.core.job.machine import JobMachine
 from keepstep.core.launch import NO_RESTARTS_VARIABLE
 from keepstep.core.origin import JobOrigin
 from keepstep.core.policy.explain import value_thresholds
-from keepstep.core.state.incident import loss_is_upper_bound
+from keepstep.core.state.incident import RECOVERY_FAILED, loss_is_upper_bound
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.launch import STEPS_UNKNOWN
 from keepstep.core.text import counted
@@ -625,6 +625,13 @@ def summary(controller: Controller, code: int, head: str, seconds: float) -> str
         lost += controller.unsaved_steps
     again = sum(int(incident.get("steps_recomputed") or 0) for incident in incidents)
     count = counted(len(incidents), "incident")
+    failed = sum(RECOVERY_FAILED in (incident.get("evidence") or {}) for incident in incidents)
+    inexact = sum("inexact_reason" in incident for incident in incidents)
+    doubts = [f"{failed} in which the recovery failed"] * bool(failed) + [f"{inexact} not exact"] * bool(
+        inexact
+    )
+    if doubts:
+        count += f" ({', '.join(doubts)})"
     is_bound = lost and any(loss_is_upper_bound(incident.get("evidence") or {}) for incident in incidents)
     what = (
         f"{count}, {'at most ' if is_bound else ''}{counted(lost, 'step')} lost, {again} recomputed"

@@ -83,4 +83,6 @@ def test_replicas_shares_one_gpu(lane, script, monkeypatch):
 def test_default_fault_leaves_losses_to_compare(tmp_path, cases, expected):
     code, result, output = prove_noisy(tmp_path, ["--kill=rank=1,step=7", "--spares=0"], "cuda", *cases)
     assert (code, result["comparison"]["result"]) == expected, output
-    assert result["incidents"][0]["comparison"]["loss_ranks"] == 2, output
+    assert result["incidents"][0]["comparison"]["loss_ranks"] == 2 - len(cases), (
+        output
+    )  # a trial takes one rank

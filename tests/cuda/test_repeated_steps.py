@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from keepstep.exit_codes import EXIT_RECOVERY_FAILED
 from keepstep.transparent import backward_loss, step_values
 from keepstep.wire.memory.shared_memory import WorkerSegment
 from tests.cuda.lane import command_line
@@ -76,12 +77,14 @@ def sharded():
 @pytest.mark.extended
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("result", ["equal", "different"])
-def test_state_in_a_c_library_makes_a_recovery_inexact(lane, result):
+def test_state_in_a_c_library_fails_a_recovery(lane, result):
     job = lane.run([*command_line(sharded), result], faults=["rank=1,step=6,at=backward"])
-    assert job.status == 0, job.output
+    is_equal = result == "equal"
+    assert job.status == (0 if is_equal else EXIT_RECOVERY_FAILED), job.output
     [incident] = job.ledger("incident_closed")
     comparison = incident["comparison"]
-    assert (comparison["result"], comparison["batch_ranks"]) == (result, 2), job.output
+    # A job that ends has compared only the rank that it has tried.
+    assert (comparison["result"], comparison["batch_ranks"]) == (result, 1 + is_equal), job.output
     assert comparison["loss_ranks"], job.output  # the lost rank's may not have left its GPU
-    assert ("inexact_reason" in incident) == (result == "different") and not incident["bit_exact"]
-    assert job.output.count("the repeated step was compared on 2 ranks") == 1
+    assert "inexact_reason" not in incident and not incident["bit_exact"]
+    assert job.output.count("the repeated step was compared on 2 ranks") == is_equal

@@ -68,6 +68,7 @@ NOT_DRILLED_HERE = {
     "descriptors.py": "drilled in test_descriptors.py",
     "drill_costs.py": "drilled in test_drill_costs.py",
     "drill_results.py": "fails its drills on purpose",
+    "unrecoverable.py": "hides state on purpose",
     "early_engine.py": "unprotected on purpose",
     "example-gpt.py": "a plain DDP loop like the other examples; the demo's tests kill it",
     "example-hf_trainer.py": "drilled in test_examples.py",

@@ -53,7 +53,7 @@ def test_native_state_in_the_rollouts_of_one_rank_fails_a_drill(tmp_path):
 
     (incident,) = outcome.incidents
     assert not incident["bit_exact"]
-    # A kill in a step with a rollout closes the incident as inexact.
+    # A kill in a step with a rollout ends the job.
     assert "restored rank 1 exactly" in outcome.ledger("incident")[0]["unverified"]
 
 

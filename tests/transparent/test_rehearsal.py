@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from keepstep.client.job import status_of
-from keepstep.exit_codes import EXIT_FAILED, EXIT_INCONCLUSIVE
+from keepstep.exit_codes import EXIT_FAILED, EXIT_INCONCLUSIVE, EXIT_RECOVERY_FAILED
 from keepstep.ledger.rundir import RunDirectory
 from tests.support.job import KEEPSTEP
 from tests.support.waiting import wait_until
@@ -93,10 +93,20 @@ def test_noisy_backward_gives_no_alarm(tmp_path):
     assert "inexact_reason" not in result["incident"]
 
 
-def test_hidden_state_makes_the_rehearsal_inexact(tmp_path):
-    outcome, result = rehearsed(tmp_path, job_of("fsdp", "hidden"), EXIT_FAILED, is_exact=False)
-    assert "clearly differs" in result["incident"]["inexact_reason"]
-    assert "rehearsal 1 differed" in status_of(RunDirectory(outcome.run_dir))["verification"]["reason"]
+def test_hidden_state_fails_the_rehearsal_and_ends_the_job_after_its_save(tmp_path):
+    job = job_of("fsdp", "hidden", checkpoints=tmp_path / "checkpoints")
+    outcome = run_protected(tmp_path / "protected", job, [Call(4, rehearse_once, pace_s=0.7)])
+    assert outcome.exit_code == EXIT_RECOVERY_FAILED, outcome.describe()
+    [incident] = outcome.incidents
+    assert incident["comparison"]["result"] == "different" and not incident["steps_lost"], outcome.describe()
+    assert "rehearsal 1 failed" in outcome.console
+
+
+def rehearse_once(run_dir):
+    wait_until(lambda: status_of(RunDirectory(run_dir))["can_rehearse"], 60, "protection", poll_s=0.5)
+    words = [*KEEPSTEP, "rehearse", "--run", str(run_dir)]
+    done = subprocess.run(words, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    assert done.returncode == EXIT_FAILED, done.stdout + done.stderr
 
 
 def kill_successor(run_dir):

@@ -76,7 +76,8 @@ def test_native_state_fails_the_drill_and_training_continues(tmp_path):
     assert not incident["bit_exact"] and not incident["steps_lost"]
     # The step of the kill decides how far the two random factors are apart.
     assert incident["comparison"]["loss_ranks"] == 1
-    assert ("inexact_reason" in incident) == (incident["comparison"]["loss_difference"] > LOSS_LIMIT)
+    assert "inexact_reason" not in incident
+    assert "unrepeatable" in incident["evidence"] or incident["comparison"]["loss_difference"] <= LOSS_LIMIT
     reason = outcome.ledger("incident")[0]["unverified"]
     assert "restored rank 0 exactly" in reason
     assert re.search("it computed other inputs for .* differs from the rank in loss", reason)

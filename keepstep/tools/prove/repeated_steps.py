@@ -71,7 +71,10 @@ def judge_recoveries(
     summaries = [incident.get("comparison", {}) for incident in incidents]
     differences = [summary["loss_difference"] for summary in summaries if summary.get("loss_ranks")]
     return RecoveryComparison(
-        result="failed" if has_failed else min(results, key=list(CONCLUSIONS).index),
+        # A step that differs in the same way each time ends the job, and says more than that end.
+        result="failed"
+        if has_failed and "different" not in results
+        else min(results, key=list(CONCLUSIONS).index),
         ranks=min((summary.get("ranks", 0) for summary in summaries), default=0),
         loss_difference=max(differences, default=None),
     )

@@ -55,13 +55,13 @@ def test_periodic_comparison_turns_a_large_average_into_per_rank_state(reference
 
 
 @pytest.mark.parametrize(("case", "at"), [("large", "backward"), ("small", "after_gate")])
-def test_state_that_cannot_be_restored_is_named_and_the_incident_is_inexact(case, at, tmp_path):
+def test_state_that_cannot_be_restored_is_named_and_fails_the_recovery(case, at, tmp_path, references):
     faults = [f"rank=0,step=8,at={at}"]
     job = run_job(tmp_path / "run", [DIVERGING, case], ranks=2, spares=1, faults=faults, options=NEVER)
-    assert job.status == 0, job.output
+    assert_identical(reference(references, [DIVERGING, case], 2), job)
     [incident] = job.ledger("incident_closed")
-    assert not incident["bit_exact"]
-    assert "average.0." in incident["inexact_reason"] and "per_rank=" in incident["inexact_reason"]
+    reason = incident["evidence"]["recovery_failed"]
+    assert incident["resolution"] == "rollback" and "average.0." in reason and "per_rank=" in reason
 
 
 def test_corrupted_rank_is_rebuilt_from_the_majority(tmp_path):

@@ -1,6 +1,6 @@
 """A script that a drill must not pass. Usage: drill_results.py noise|tally|unseeded|crash
 
-noise: the loss depends on libc's generator, as on a kernel that is not deterministic.
+noise: the loss depends on libc's generator, which each process seeds in its own way, as on a kernel that is not deterministic.
 tally: a counter does, which never reaches a tensor.
 unseeded: rank 1 trains on a large tensor that no other process can build.
 crash: rank 1's setup crashes in a drill, as a native library might in any later process.
@@ -25,6 +25,7 @@ def draw():
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 torch.manual_seed(rank)
+ctypes.CDLL(None).srand(os.getpid())
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(16, 4))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 data, tally = torch.randn(STEPS, 8, 16), 0
