@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import errno
 import json
+import os
 import time
 from pathlib import Path
 from typing import Any
@@ -23,11 +25,25 @@ _STATES = ("running", "ended", "finished")
 
 
 def write_progress(directory: Path, progress: TrainingProgress, run: str) -> None:
-    """Replace the file atomically. "runs" has the first and last Unix time of each recent run. Raises OSError."""
+    """Replace the file. "runs" has the first and last Unix time of each recent run. Raises OSError."""
     runs, now_s = _read_runs(directory), time.time()
     runs[run] = [runs.pop(run, [now_s])[0], now_s]
     body = {**dataclasses.asdict(progress), "runs": dict(list(runs.items())[-MAX_RUNS:])}
-    layout.write_atomically(directory / FILE_NAME, json.dumps(body).encode() + b"\n")
+    data = json.dumps(body).encode() + b"\n"
+    try:
+        layout.write_atomically(directory / FILE_NAME, data)
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        _overwrite(directory / FILE_NAME, data)
+
+
+def _overwrite(path: Path, data: bytes) -> None:
+    """Reuse the file's blocks. A full disk also fails the saves, so the next run has lost steps to report."""
+    with open(path, "r+b") as file:
+        file.write(data.ljust(os.fstat(file.fileno()).st_size))
+        file.flush()
+        os.fsync(file.fileno())
 
 
 def _read(directory: Path) -> Any:

@@ -293,7 +293,10 @@ def _describe_resume(step: int, reached: int, ended: str) -> str:
             f"the code after training. {ANOTHER_DIRECTORY}"
         )
     if ended == "running" and reached == step:
-        return f"resumed at step {step}: the previous run was cut off within seconds of that step"
+        # The record is seconds old after a power cut, but may be of any age after the storage has failed.
+        return (
+            f"resumed at step {step}: the previous run recorded no end, and any steps after this one are lost"
+        )
     if ended == "running":  # the progress is stored every few seconds
         return f"resumed at step {step}: the previous run was cut off after step {reached}, at least {steps} lost"
     if ended == "ended" and reached > step:

@@ -1,7 +1,10 @@
 """The checkpoint settings, and the reuse of a run directory."""
 
+import errno
+
 import pytest
 
+from keepstep.checkpoint import layout
 from keepstep.config.options import resolve_run_options
 from keepstep.controller import resume
 from keepstep.core.checkpoints.types import TrainingProgress
@@ -87,3 +90,13 @@ def test_damaged_progress_is_ignored_and_replaced(tmp_path, text):
     assert read_progress(tmp_path) is None
     write_progress(tmp_path, TrainingProgress(step=3), "abc")
     assert read_progress(tmp_path) == TrainingProgress(step=3)
+
+
+def test_progress_is_recorded_on_a_full_disk(tmp_path, monkeypatch):
+    def fail(path, data):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    write_progress(tmp_path, TrainingProgress(step=20, trained_s=1 / 3), "abc")
+    monkeypatch.setattr(layout, "write_atomically", fail)
+    write_progress(tmp_path, TrainingProgress(step=25, state="ended"), "abc")
+    assert read_progress(tmp_path) == TrainingProgress(step=25, state="ended")

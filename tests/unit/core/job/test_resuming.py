@@ -46,6 +46,7 @@ def classified(job):
     ("progress", "lost", "text"),
     [
         (TrainingProgress(step=130, state="running"), 30, "cut off after step 130, at least 30 steps lost"),
+        (TrainingProgress(step=100, state="running"), 0, "any steps after this one are lost"),
         (TrainingProgress(step=130, state="ended"), 30, "ended at step 130, 30 steps lost"),
         (TrainingProgress(step=100, state="ended"), 0, "no step was lost"),
         (TrainingProgress(step=130, state="finished"), 0, "already finished at step 130"),
