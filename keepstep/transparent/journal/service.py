@@ -216,7 +216,8 @@ class FileJournal:
         interceptor.on_read = process_inputs().reads.note_segment_read
         interceptor.on_change = [self._on_write]
         if (control := self._session.checkpoints).enabled:
-            written = WrittenInputs(inputs, launch.original().directory, control.directory)
+            data_files = process_inputs().data_files()
+            written = WrittenInputs(inputs, data_files, launch.original().directory, control.directory)
             interceptor.on_change.append(written.note_write)
             self._start_undo_log(interceptor, undo_state)
         for file, path, appends in _open_for_writing(only_appending=not control.enabled):

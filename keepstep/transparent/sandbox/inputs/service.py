@@ -90,6 +90,10 @@ class ProcessInputs:
         self.supply.hides_edits = False
         self.supply.hides_removals = not applies_changes
 
+    def data_files(self) -> list[str]:
+        """Return the names of the data files that the rank's setup has read."""
+        return [name for name, file in self.known.own.files.copy().items() if file.kind is InputKind.DATA]
+
     def end_resume(self, held_page: bytes) -> ResumedInputs:
         """Make what the warm-up has read the rank's record, and return how it differs from the saved one."""
         check = self.known.check
