@@ -11,7 +11,7 @@ SECRET_NAME = re.compile(
     re.I,
 )
 _MAX_SHOWN_CHARS = 200
-_CONCEALED = re.compile(r"<hidden [0-9a-f]{6}>")
+CONCEALED = re.compile(r"<hidden [0-9a-f]{6}>")
 # A web address, a password in any other address, an HTTP credential, or a long random word.
 _SECRET_TEXT = re.compile(r"https?://|:[^\s/]*@|\b(Bearer|Basic) |[A-Za-z0-9]{24}")
 _ASSIGNED_NAME = re.compile(r"([\w-]+)[\"']?\s*[=:]")
@@ -28,7 +28,7 @@ def conceal(name: str, text: str) -> str:
 
     The placeholder has 24 bits of a digest: enough to notice a change, and too few to identify a key.
     """
-    if not text or _CONCEALED.fullmatch(text):
+    if not text or CONCEALED.fullmatch(text):
         return text
     is_plain = len(text) <= _MAX_SHOWN_CHARS and not _SECRET_TEXT.search(text)
     if is_plain and not any(map(is_secret_name, [name, *_ASSIGNED_NAME.findall(text)])):

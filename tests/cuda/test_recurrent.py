@@ -14,6 +14,7 @@ from torch import nn
 from keepstep.worker.tensors import rng, rnn_dropout
 from tests.cuda.lane import Lane
 from tests.cuda.stub import build, control
+from tests.integration.jobs import OTHER_ARGUMENTS
 from tests.support.checkpoints import assert_continues
 from tests.support.mirrored_rank import Net, Rank
 from tests.support.mirrors import mirror_nodes
@@ -246,7 +247,10 @@ def test_model_aware_rank_migrates(lane: Lane) -> None:
 
 def test_model_aware_job_resumes(lane: Lane, tmp_path: Path) -> None:
     saving = ["--checkpoint-dir", str(tmp_path / "saved"), "--checkpoint-every", "3steps"]
-    runs = [lane.run(MODEL_AWARE, extra=["--steps", steps], options=saving) for steps in ("4", "12")]
+    runs = [
+        lane.run(MODEL_AWARE, extra=["--steps", steps], options=saving, env=OTHER_ARGUMENTS)
+        for steps in ("4", "12")
+    ]
     assert [job.status for job in runs] == [0, 0], runs[-1].output
     assert_continues(lane.baseline(MODEL_AWARE, 2).reports, [job.reports for job in runs], [0, 3])
 
@@ -254,6 +258,12 @@ def test_model_aware_job_resumes(lane: Lane, tmp_path: Path) -> None:
 def test_new_rank_does_not_repeat_the_masks_of_a_saved_one(lane: Lane, tmp_path: Path) -> None:
     saving = ["--checkpoint-dir", str(tmp_path / "saved"), "--checkpoint-every", "3steps"]
     for ranks, steps in ((1, "4"), (2, "5")):
-        job = lane.run((*MODEL_AWARE, "--show-state"), ranks=ranks, extra=["--steps", steps], options=saving)
+        job = lane.run(
+            (*MODEL_AWARE, "--show-state"),
+            ranks=ranks,
+            extra=["--steps", steps],
+            options=saving,
+            env=OTHER_ARGUMENTS,
+        )
         assert job.status == 0, job.output
     assert len(set(re.findall(r"dropout state (\w+)", job.worker_log()))) == 2, job.worker_log()

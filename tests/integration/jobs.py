@@ -92,6 +92,10 @@ class TruncatedBaseline(FinishedJob):
         }
 
 
+#: For a model-aware job that resumes with another limit or other faults, and must keep all its saved values.
+OTHER_ARGUMENTS = {"KEEPSTEP_RESUME_DESPITE": "arguments"}
+
+
 def environment(**extra: str) -> dict[str, str]:
     """Return the test environment plus the variables that a job needs."""
     return {**os.environ, "OMP_NUM_THREADS": "1", "KEEPSTEP_FINGERPRINT": "1", **extra}

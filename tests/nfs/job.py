@@ -35,7 +35,12 @@ class NfsJob:
 
     def __init__(self, name: str, head: ClientMachine, nodes: Sequence[ClientMachine], pause_s: int) -> None:
         self._folder = CONSOLES / name
-        self._environment = {**os.environ, "OMP_NUM_THREADS": "1", "PAUSE_S": str(pause_s)}
+        self._environment = {
+            **os.environ,
+            "OMP_NUM_THREADS": "1",
+            "PAUSE_S": str(pause_s),
+            "KEEPSTEP_RESUME_DESPITE": "PAUSE_S",
+        }
         shared = [f"--log-dir={SHARED}/run", f"--token-file={SHARED}/token"]
         # fmt: off
         self.controller = self.start(head, [

@@ -114,6 +114,7 @@ def test_only_a_library_whose_objects_are_saved_must_keep_its_version(tmp_path: 
 def test_script_that_has_used_up_its_own_time_limit_is_told_how_to_continue(tmp_path: Path) -> None:
     script, job = editable(tmp_path, without_replacements(JobDescription("months.py", ["ddp"])))
     (clock := tmp_path / "clock").write_text("0")
+    job = replace(job, environment={"KEEPSTEP_RESUME_DESPITE": str(clock)})
     now = f"float(open({str(clock)!r}).read())"
     edit(script, "time.time()", now)
     edit(script, "scheduler.step()", f"if {now} - started > 100: break")

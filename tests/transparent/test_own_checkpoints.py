@@ -84,7 +84,8 @@ def test_script_that_reads_its_checkpoint_without_resuming_gets_the_snapshot(tmp
 @pytest.mark.parametrize(("style", "code"), [("file", 0), ("dcp", 3), ("never", 3)])
 def test_old_start_time_wastes_no_job_of_a_script_that_resumes(tmp_path, style, code):
     (clock := tmp_path / "clock").write_text("0")
-    chain = Chain(tmp_path, style, "adam", environment={"CLOCK": str(clock), "EXIT_CODE": str(code)})
+    environment = {"CLOCK": str(clock), "EXIT_CODE": str(code), "KEEPSTEP_RESUME_DESPITE": str(clock)}
+    chain = Chain(tmp_path, style, "adam", environment=environment)
     chain.run(Stop(7, number=signal.SIGTERM))
     clock.write_text("1000")
     if style == "never":

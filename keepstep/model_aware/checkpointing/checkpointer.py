@@ -27,6 +27,9 @@ from keepstep.model_aware.replicas.checker import ReplicaChecker
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.wire.memory.shared_memory import Phase
+from keepstep.worker.process.inputs import input_recorder
+from keepstep.worker.process.inputs.job_times import JobTimes
+from keepstep.worker.process.inputs.resume_check import ResumeCheck, why_refused
 from keepstep.worker.session.part_writer import PartWriter
 from keepstep.worker.tensors.tensors import local_part
 
@@ -95,6 +98,9 @@ class Checkpointer:
                 control.reject(reason, damaged=False)
         except (CheckpointError, WireError) as error:
             control.reject(str(error), damaged=isinstance(error, DamagedError))
+        # A new rank has only another rank's setup to compare its own with.
+        if session.rank < saved_ranks:
+            self._refuse_changes()
         control.loaded(reader.step, reader.lineage, applied=settings.applied, ignored=settings.ignored)
         if resized is not None:
             self._first_step += reader.step
@@ -103,6 +109,19 @@ class Checkpointer:
         if reasons := "; ".join(session.protected.inexact.reasons()):
             session.log(f"warning: training resumes from {path.name}, but not bit-exactly: {reasons}")
         return True
+
+    def _refuse_changes(self) -> None:
+        """End the job if the user has changed the setup, and has not asked to apply that."""
+        control = self._control
+        launch = input_recorder.launch_details()
+        check = ResumeCheck(
+            launch.directory,
+            JobTimes.read(control.directory),
+            launched_ns=launch.launched_ns,
+            is_rollback=control.is_rollback,
+        )
+        if reason := why_refused(check.made_by_user(self._capture.settings.unapplied)):
+            control.reject(reason, damaged=False)
 
     def _continue_epoch(
         self, saved_ranks: int, step: int, cursor: dict[str, Any] | None, final_barriers: int, *, own: bool

@@ -26,11 +26,11 @@ from keepstep.transparent.sandbox.inputs.locations import is_secret
 from keepstep.transparent.sandbox.inputs.record import pack, unpack
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.worker.process.inputs import setup_inputs
+from keepstep.worker.process.inputs.resume_check import ARGUMENTS, DESPITE_VARIABLE, accepted_changes
 from keepstep.worker.session.rank_environment import local_rank_is_virtual
 
-DESPITE_VARIABLE = "KEEPSTEP_RESUME_DESPITE"
-# The kinds of changes that the user can accept. The variable cannot accept CODE.
-ARGUMENTS, VERSIONS, CODE = "arguments", "versions", "code"
+# With ARGUMENTS, the kinds of changes that the user can accept. DESPITE_VARIABLE cannot accept CODE.
+VERSIONS, CODE = "versions", "code"
 
 _MAX_LISTED = 5
 _LOADED = "file "  # with a path, in place of a module's name
@@ -57,8 +57,8 @@ class ScriptIdentity:
         libraries: The version of each imported library that has one.
         devices: How ranks map to GPUs, if the script uses any. A snapshot holds device indices.
         hardware: What may change the rounding, but not the meaning of a snapshot.
-        inputs: The encoded `SetupInputs` that are in effect. They name the changes, including those that an earlier
-            resume has ignored, whereas `arguments` and `configuration` decide whether a resume is refused.
+        inputs: The encoded `SetupInputs` that are in effect. They are compared after the setup, whereas
+            `arguments` and `configuration` are compared before it.
     """
 
     entry: str
@@ -154,7 +154,7 @@ class IdentityObserver:
 
     def changes(self, saved: ScriptIdentity, *, with_changes: bool = False) -> list[IdentityChange]:
         """Return the differences from `saved` that the user has not accepted. Libraries count once imported."""
-        accepted = {word.strip() for word in os.environ.get(DESPITE_VARIABLE, "").split(",")} - {"", CODE}
+        accepted = accepted_changes() - {CODE}
         accepted |= {ARGUMENTS, VERSIONS, CODE} if with_changes else set()
         return [change for change in self._all_changes(saved) if change.kind not in accepted]
 

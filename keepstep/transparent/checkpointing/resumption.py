@@ -47,6 +47,7 @@ from keepstep.transparent.takeover.sequence import StateSource, leave_sandbox
 from keepstep.transparent.takeover.warmup import WarmUp
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.mirror.rebuild import RebuildError
+from keepstep.worker.process.inputs.resume_check import why_refused
 from keepstep.worker.process.inputs.setup_inputs import file_change
 from keepstep.worker.tensors import serialization
 
@@ -141,6 +142,7 @@ class Resumption(StateSource):
     def choose_record(self, point: CommitPoint, captured: Captured, warm_up: WarmUp) -> None:
         """Merge the script's changes into the record."""
         self._check_identity()
+        self._check_inputs()
         self._first_heaps.setdefault(captured.state.site, without_data(captured.state.heap))
         if self._adaptation is not None:
             self._adaptation.arrive(point, captured, warm_up.waypoint, self._causes())
@@ -151,8 +153,11 @@ class Resumption(StateSource):
             self._new_directories = sandbox.keep_new_directories()
         resumed = process_inputs().end_resume(self.record.route.held_files)
         self._removed_settings = resumed.removed_settings
-        self._other_changed_files = resumed.other_changes
-        self._inexact_reasons += resumed.data_changes[:_MAX_LISTED]
+        self._other_changed_files = [finding.name for finding in resumed.other_changes]
+        # The user's changes are reported as applied or accepted.
+        named = {change.name for change in self._stored.inputs.by_user}
+        unnamed = [finding.describe() for finding in resumed.data_changes if finding.name not in named]
+        self._inexact_reasons += unnamed[:_MAX_LISTED]
         with self._restarting_on_error():
             self._files.undo()
         leave_sandbox(self._session)
@@ -197,7 +202,7 @@ class Resumption(StateSource):
 
     def _causes(self) -> SetupCauses:
         inputs = self._stored.inputs
-        own_files = inputs.own_files(sandbox.changed_inputs(), self._session.checkpoints.directory)
+        own_files = inputs.own_files(sandbox.changed_inputs())
         return SetupCauses(requests=inputs.requests(), own_files=own_files)
 
     def _check_identity(self) -> None:
@@ -209,6 +214,13 @@ class Resumption(StateSource):
             changes = [change for change in changes if change.library in (None, *held)]
         if changes:
             self._reject(identity.explain(changes))
+
+    def _check_inputs(self) -> None:
+        """Refuse the user's changes unless they are applied. This precedes any change to the script's files."""
+        inputs = self._stored.inputs
+        inputs.compare(process_inputs().known, self.record.route.held_files)
+        if not self._session.checkpoints.applies_changes and (reason := why_refused(inputs.by_user)):
+            self._reject(reason)
 
     def _reject(self, reason: str) -> NoReturn:
         self._session.checkpoints.reject(with_advice(reason, self._stored.reader), damaged=False)

@@ -5,8 +5,6 @@ If it can, the script runs in the sandbox and sees the files as it did in its fi
 
 from __future__ import annotations
 
-import contextlib
-import json
 import os
 import time
 from dataclasses import dataclass
@@ -14,7 +12,6 @@ from pathlib import Path
 from typing import NoReturn
 
 from keepstep import clock
-from keepstep.checkpoint import layout
 from keepstep.checkpoint.manifest import TRANSPARENT, CheckpointError, DamagedError
 from keepstep.checkpoint.reader import PartReader
 from keepstep.checkpoint.signing import UntrustedError, signing_key
@@ -31,15 +28,13 @@ from keepstep.transparent.checkpointing.header import CheckpointHeader
 from keepstep.transparent.checkpointing.own_checkpoints import UPDATES, OwnCheckpointCheck
 from keepstep.transparent.process import clocks, launch
 from keepstep.transparent.sandbox.history import History, agent_start_ns
-from keepstep.transparent.sandbox.inputs.record import InputRecord
+from keepstep.transparent.sandbox.inputs.record import InputFile, InputKind, InputRecord, stamp_of
 from keepstep.transparent.sandbox.inputs.service import process_inputs
-from keepstep.transparent.sandbox.originals import files
+from keepstep.worker.process.inputs.job_times import UNRECORDED_NS, JobTimes
 from keepstep.worker.process.output import print_own
 from keepstep.worker.session.startup import spare_start
 
 _MAX_REASON_CHARS = 1500
-_MAX_PROGRESS_BYTES = 1 << 20
-_UNRECORDED_NS = 15 * 10**9  # a job may have run for this long after it last recorded its progress
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +85,12 @@ def begin(spec: CheckpointSpec, generation: Generation, rank: int) -> None:
         _reject(f"{error}. {reader.how_to_load}")
     history = sandbox.resumed_history(header.history.encode(), _pauses(directory, header.saved_ns))
     inputs = InputComparison(
-        header.identity, launch.original(), history, applies=spec.applies_changes_to(name)
+        header.identity,
+        launch.original(),
+        history,
+        checkpoints=directory,
+        applies=spec.applies_changes_to(name),
+        is_rollback=spec.is_from_this_launch(name),
     )
     _stored = StoredRank(reader, key, header, record, values, inputs.history, inputs, spec.apply_changes)
     if changes := identity.IdentityObserver(launch.original()).changes(
@@ -114,13 +114,21 @@ def begin(spec: CheckpointSpec, generation: Generation, rank: int) -> None:
 
 
 def _shared_inputs(reader: PartReader, key: bytes, header: CheckpointHeader) -> InputRecord:
-    """Return the record of rank 0, which has the contents of small files. It is only read if one of them is gone."""
+    """Return the record of rank 0, which has the contents of small files. It is only read if one of them is gone or new."""
     own = InputRecord.decode(History.decode(header.history.encode()).inputs)
-    if header.rank == 0 or all(file.is_generated or os.path.exists(name) for name, file in own.files.items()):
+    if header.rank == 0 or all(_needs_no_contents(name, file) for name, file in own.files.items()):
         return InputRecord()
     first = PartReader(reader.path, 0, world_size=reader.manifest.world_size, mode=TRANSPARENT)
     history = headers.authenticate(first.blob(headers.HEADER), key).history
     return InputRecord.decode(History.decode(history.encode()).inputs)
+
+
+def _needs_no_contents(name: str, file: InputFile) -> bool:
+    if file.is_generated:
+        return True
+    if (stamp := stamp_of(name)) is None:
+        return False
+    return file.kind is not InputKind.DATA or file.stamp.is_large or stamp.has_size_and_time_of(file.stamp)
 
 
 def _own_check(spec: CheckpointSpec, header: CheckpointHeader, since: OwnSavesSince) -> OwnCheckpointCheck:
@@ -134,7 +142,7 @@ def _own_check(spec: CheckpointSpec, header: CheckpointHeader, since: OwnSavesSi
     elif since == "stop" and earlier:
         since_ns = max(last_ns for _, last_ns in earlier)
     # The end of a run that was stopped, or that the script has left, is known exactly.
-    slack_ns = _UNRECORDED_NS if since == "snapshot" else 0
+    slack_ns = UNRECORDED_NS if since == "snapshot" else 0
     runs = [(first_ns, last_ns + slack_ns) for first_ns, last_ns in earlier]
     return OwnCheckpointCheck(
         spec,
@@ -147,32 +155,23 @@ def _own_check(spec: CheckpointSpec, header: CheckpointHeader, since: OwnSavesSi
     )
 
 
-def _recorded_runs(directory: Path) -> dict[str, tuple[int, int]]:
-    """Return from when until when each recorded launch ran."""
-    errors = (OSError, ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
-    with contextlib.suppress(*errors), files.open(directory / layout.PROGRESS, "rb") as file:
-        times_s = json.loads(file.read(_MAX_PROGRESS_BYTES))["runs"].items()
-        return {run: (int(float(first) * 1e9), int(float(last) * 1e9)) for run, (first, last) in times_s}
-    return {}
-
-
 def runs_ended_ns(directory: Path) -> dict[str, int]:
     """Return when each launch has last recorded its progress."""
-    return {run: last_ns for run, (_, last_ns) in _recorded_runs(directory).items()}
+    return {run: last_ns for run, (_, last_ns) in JobTimes.read(directory).runs.items()}
 
 
 def _runs(directory: Path) -> list[tuple[int, int]]:
     """Return from when until when the recorded jobs ran, followed by this one."""
-    return [*_recorded_runs(directory).values(), (agent_start_ns(), time.time_ns())]
+    return [*JobTimes.read(directory).runs.values(), (agent_start_ns(), time.time_ns())]
 
 
 def _pauses(directory: Path, saved_ns: int) -> list[tuple[int, int]]:
     """Return when no job was running, since the save. Files from those times are inputs, and are not hidden."""
-    pauses, idle_ns = [], saved_ns + _UNRECORDED_NS
+    pauses, idle_ns = [], saved_ns + UNRECORDED_NS
     for first_ns, last_ns in sorted(_runs(directory)):
         if first_ns > idle_ns:
             pauses.append((idle_ns, first_ns))
-        idle_ns = max(idle_ns, last_ns + _UNRECORDED_NS)
+        idle_ns = max(idle_ns, last_ns + UNRECORDED_NS)
     return pauses
 
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from keepstep.system.process_start import process_start_ns
 from keepstep.transparent.sandbox import kernel
+from keepstep.worker.process.inputs.job_times import agent_created_ns
 
 ANY_FILE = "*"  # in `History.missed`, for a directory in which the setup has missed too many files to list
 # A history is stored as a JSON list of these fields. Release 0.2.0 stored only the required ones, and releases up to
@@ -132,7 +133,4 @@ def agent_start_ns() -> int:
     """Return when this node's agent started."""
     if (path := _published_path()) is None:
         return process_start_ns()
-    folder = os.path.dirname(path)
-    with contextlib.suppress(OSError, ValueError), open(f"{folder}/created", "rb") as file:
-        return int(file.read())
-    return kernel.birth_time_ns(folder) or process_start_ns()
+    return agent_created_ns() or kernel.birth_time_ns(os.path.dirname(path)) or process_start_ns()

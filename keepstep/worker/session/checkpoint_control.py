@@ -182,6 +182,12 @@ class CheckpointControl:
         path = self.to_load
         return self._spec is not None and path is not None and self._spec.applies_changes_to(path.name)
 
+    @property
+    def is_rollback(self) -> bool:
+        """Whether this launch has saved `to_load`."""
+        path = self.to_load
+        return self._spec is not None and path is not None and self._spec.is_from_this_launch(path.name)
+
     def loaded(
         self, step: int, lineage: str, *, applied: Sequence[str] = (), ignored: Sequence[str] = ()
     ) -> None:

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from keepstep.exit_codes import EXIT_USAGE
 from keepstep.ledger.checkpoints import list_checkpoints
 from tests.integration import jobs
 from tests.support.checkpoints import assert_continues
@@ -26,11 +27,16 @@ CHANGES = (
 
 @pytest.mark.parametrize("parallel", ["ddp", "fsdp", "zero"])
 def test_new_settings_take_effect_with_the_flag_and_then_stay(tmp_path, monkeypatch, parallel):
-    def run(name, *flags, kills=()):
+    def run(name, *flags, kills=(), env=None):
         starts.append(list_checkpoints(saved)[0].step if starts else 0)
         faults = [f"rank={rank},step={step},at=forward" for rank, step in kills]
         job = jobs.run_job(
-            tmp_path / name, script, ranks=2, options=["--checkpoint-dir", str(saved), *flags], faults=faults
+            tmp_path / name,
+            script,
+            ranks=2,
+            options=["--checkpoint-dir", str(saved), *flags],
+            faults=faults,
+            env=env,
         )
         assert (job.status != 0) == ("--max-restarts" in flags), job.output + job.worker_log()
         assert len(job.ledger("incident_closed")) == len(kills), job.output
@@ -47,8 +53,19 @@ def test_new_settings_take_effect_with_the_flag_and_then_stay(tmp_path, monkeypa
     first = run("first", *SAVING, kills=[(1, 4)])
     file.write_text(json.dumps(NEW))
     monkeypatch.setenv("DECAY", "0.5")
+    refused = jobs.run_job(tmp_path / "refused", script, ranks=2, options=["--checkpoint-dir", str(saved)])
+    console = " ".join(refused.output.split())
+    assert refused.status == EXIT_USAGE and not refused.reports.lines, refused.output
+    assert all(text in console for text in (*CHANGES[:4], f"pass {FLAG}")), refused.output
     warned = run(
-        "warned", "--no-transparent", "--max-restarts", "0", "--spare-timeout", "1s", kills=[(1, 14)]
+        "warned",
+        "--no-transparent",
+        "--max-restarts",
+        "0",
+        "--spare-timeout",
+        "1s",
+        kills=[(1, 14)],
+        env=jobs.OTHER_ARGUMENTS,
     )
     changed = run("changed", FLAG, *SAVING, kills=[(0, 19)])
     last = run("last", FLAG)

@@ -60,12 +60,27 @@ def test_every_kind_of_parallelism_resumes_exactly_and_loads_in_plain_pytorch(tm
     (corrupt / "manifest.json").touch()  # which of two equal checkpoints is newer
     flip_bit(max(corrupt.glob("*.distcp"), key=lambda file: file.stat().st_size))
 
-    first = run(tmp_path / "1", saved, EVERY_KIND, ranks=4, faults=["rank=3,step=8,at=backward"])
+    first = run(
+        tmp_path / "1",
+        saved,
+        EVERY_KIND,
+        ranks=4,
+        env=jobs.OTHER_ARGUMENTS,
+        faults=["rank=3,step=8,at=backward"],
+    )
     assert "does not match its checksum" in first.output
     rescued = list_checkpoints(saved)[0]
     assert rescued.step == 8, first.output
 
-    second = run(tmp_path / "2", saved, EVERY_KIND, ranks=4, spares=1, faults=["rank=1,step=12,at=forward"])
+    second = run(
+        tmp_path / "2",
+        saved,
+        EVERY_KIND,
+        ranks=4,
+        spares=1,
+        env=jobs.OTHER_ARGUMENTS,
+        faults=["rank=1,step=12,at=forward"],
+    )
     [incident] = second.ledger("incident_closed")
     assert incident["steps_lost"] == 0 and incident["bit_exact"], incident
     assert_continues(baseline.reports, [first.reports, second.reports], [3, 8])

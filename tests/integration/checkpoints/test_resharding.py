@@ -18,7 +18,9 @@ def run(folder: Path, arguments: tuple[str, ...], until: int, *flags: str, **opt
         (SCRIPT, *arguments, "--until", str(until)),
         ("--checkpoint-dir", str(folder.parent / "saved")),
     )
-    job = jobs.run_job(folder, script, options=(*saving, *flags), timeout_s=300, **options)
+    job = jobs.run_job(
+        folder, script, options=(*saving, *flags), env=jobs.OTHER_ARGUMENTS, timeout_s=300, **options
+    )
     assert (job.status != 0) == (flags == NO_REPLACEMENT), job.output + job.worker_log()
     assert "not bit-exact" not in job.worker_log()
     return job
@@ -57,6 +59,13 @@ def test_schedules_end_with_the_last_epoch_after_shrinking_and_growing(tmp_path)
     saving = ("--checkpoint-dir", str(tmp_path / "saved"), "--checkpoint-every", "7steps")
     for number, (ranks, until) in enumerate([(2, 8), (1, 22), (2, 100)]):
         script = (str(Path(SCRIPT).with_name("epoch_schedules.py")), str(until))
-        job = jobs.run_job(tmp_path / str(number), script, options=saving, ranks=ranks, timeout_s=300)
+        job = jobs.run_job(
+            tmp_path / str(number),
+            script,
+            options=saving,
+            env=jobs.OTHER_ARGUMENTS,
+            ranks=ranks,
+            timeout_s=300,
+        )
         assert job.status == 0, job.output + job.worker_log()
     assert "positions 30 30 of 30, linear rate 0.0\n" in job.output, job.output

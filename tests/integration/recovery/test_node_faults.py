@@ -92,7 +92,9 @@ def test_job_that_is_given_up_resumes_from_its_last_step(tmp_path, session_dir, 
     assert failed.status != 0 and "step 7 is saved" in failed.output, failed.output
     assert [failure["steps_lost"] for failure in failures_of(failed)] == [0]
     on_no_rank = faults.replace(":1:", ":9:")  # the faults also select the optimizer's class
-    resumed = jobs.run_job(tmp_path / "resumed", arguments, env={"TEST_FAULTS": on_no_rank}, **shared)
+    resumed = jobs.run_job(
+        tmp_path / "resumed", arguments, env={"TEST_FAULTS": on_no_rank, **jobs.OTHER_ARGUMENTS}, **shared
+    )
     assert resumed.status == 0, resumed.output
     assert_continues(jobs.reference(session_dir, arguments, 2).reports, [resumed.reports], [7])
 

@@ -12,7 +12,14 @@ from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.inputs.comparison import InputCheck, InputFinding
 from keepstep.transparent.sandbox.inputs.known import KnownInputs
 from keepstep.transparent.sandbox.inputs.locations import FileOwner, owner_of
-from keepstep.transparent.sandbox.inputs.record import KEYED, InputKind, InputRecord, decode_files, stamp_of
+from keepstep.transparent.sandbox.inputs.record import (
+    KEYED,
+    InputFile,
+    InputKind,
+    InputRecord,
+    decode_files,
+    stamp_of,
+)
 from keepstep.transparent.sandbox.inputs.sharing import SharedHistories
 from keepstep.worker.process.errors.storage_errors import lacks_directory
 from keepstep.worker.process.inputs.setup_inputs import holds_settings
@@ -37,13 +44,13 @@ class ResumedInputs(NamedTuple):
 
     Attributes:
         removed_settings: The names of the configuration files that it took from its checkpoint.
-        data_changes: Descriptions of the large or held files that have changed.
-        other_changes: The names of the other files that it has not got as they were saved.
+        data_changes: The large or held files that have changed.
+        other_changes: The other files that it has not got as they were saved.
     """
 
     removed_settings: list[str]
-    data_changes: list[str]
-    other_changes: list[str]
+    data_changes: list[InputFinding]
+    other_changes: list[InputFinding]
 
 
 def after_warm_up(known: KnownInputs, held_page: bytes = b"{}") -> InputDifferences:
@@ -110,11 +117,25 @@ def after_resume(known: KnownInputs, held_page: bytes) -> ResumedInputs:
             and is_bulk
             and (finding.is_reported or finding.decision.is_unverified)
         ):
-            resumed.data_changes.append(finding.describe())
+            resumed.data_changes.append(finding)
+        elif facts.change is FileChange.NONE and (rewritten := _rewritten_in_place(check, name, file)):
+            resumed.other_changes.append(rewritten)
         # Each launch makes its own temporary files, and may run on other nodes.
         elif facts.change is not FileChange.NONE and not (facts.is_written_by_job or facts.is_system_file):
-            resumed.other_changes.append(name)
+            resumed.other_changes.append(finding)
     return resumed
+
+
+def _rewritten_in_place(check: InputCheck, name: str, file: InputFile) -> InputFinding | None:
+    """A write to a held file is no difference to a replacement, as it reaches the rank too. A stopped job misses it."""
+    if (
+        not file.is_held
+        or (stamp := stamp_of(check.path_of(name))) is None
+        or stamp.has_size_and_time_of(file.stamp)
+    ):
+        return None
+    finding = check.for_next_read(name, file._replace(stamp=file.stamp._replace(inode=-1)))
+    return finding if finding.facts.change is FileChange.CHANGED else None
 
 
 def why_outdated(known: KnownInputs, *, was_supplied: bool) -> str | None:

@@ -1,10 +1,13 @@
 """Which of a new setup's settings are named, applied or refused in a resume."""
 
+import time
+
 import pytest
 import torch
 from torch.optim import lr_scheduler as schedulers
 
 from keepstep.errors import UsageError
+from keepstep.model_aware.checkpointing import changed_settings
 from keepstep.model_aware.checkpointing.changed_settings import ScriptSettings
 from keepstep.model_aware.loaders.epoch_split import EpochResize, EpochSplit
 from keepstep.model_aware.state.registry import Protected
@@ -59,10 +62,13 @@ class Script:
                 scheduler.step(*metric)
         return self
 
-    def resume(self, old, *, apply=True, has_setup=True, epochs=None):
+    def resume(self, old, *, apply=True, has_setup=True, **resize):
         self.protected.load_values(serialization.from_bytes(serialization.to_bytes(old.protected.values())))
-        self.settings.resume(old.settings.encoded if has_setup else b"", apply=apply, epochs=epochs)
+        self.settings.resume(old.settings.encoded if has_setup else b"", apply=apply, **resize)
         return self
+
+    def refuses(self, old, **resize):
+        return [change.name for change in self.resume(old, apply=False, **resize).settings.unapplied]
 
     @property
     def changes(self):
@@ -156,6 +162,35 @@ def test_only_plain_values_that_training_left_alone_are_replaced():
     ]
     assert ignored == ["values.seen was 1 and is 2 in the setup, but it is training state"]
     assert "hunter" not in str(applied)
+
+
+def test_overridden_rate_stops_a_resume_unless_it_may_follow_the_world_size():
+    old = Script().train()
+    assert Script(lr=0.5).refuses(old) == ["optimizer.param_groups[0].lr"]
+    resized = Script(lr=0.2)
+    assert not resized.refuses(old, resized=True) and not Script(lr=0.2).refuses(resized)
+
+
+def test_setup_that_loads_the_scripts_own_progress_is_no_change():
+    def loading(optimizer, _):
+        scheduler = schedulers.ExponentialLR(optimizer, 0.5)
+        optimizer.step()
+        scheduler.step()
+        return [scheduler]
+
+    assert not Script(loading).refuses(Script(lambda opt, n: [schedulers.ExponentialLR(opt, 0.5)]).train())
+
+
+def test_plain_value_stops_a_resume_only_after_an_edit(monkeypatch):
+    def values(number):
+        return {"clip": number, "started": time.time() + number, "run_id": f"word{number}"}
+
+    old = Script(values=values(1))
+    assert not Script(values=values(2)).refuses(old)
+    monkeypatch.setattr(changed_settings, "_digest_of_code", lambda: "edited")
+    assert Script(values=values(2)).refuses(old) == ["values.clip"]
+    harmless = Script(values=values(1))
+    assert not harmless.refuses(old) and not Script(values=values(2)).refuses(harmless)
 
 
 SIZED = {

@@ -470,8 +470,19 @@ def test_resume_names_changed_files_that_were_not_taken_for_configuration(inputs
     for name in [*small, "train-0.pt", "tokens.bin"]:
         replace_file(name, b"22")
     resumed = after_resume(inputs.known, b"{}")
-    assert resumed.other_changes == [*small, "train-0.pt"]
-    assert resumed.data_changes == ["the file tokens.bin has changed"]
+    assert [finding.name for finding in resumed.other_changes] == [*small, "train-0.pt"]
+    assert [finding.describe() for finding in resumed.data_changes] == ["the file tokens.bin has changed"]
+
+
+def test_resume_names_a_held_file_that_was_rewritten_in_place(inputs):
+    Path("tokens.bin").write_bytes(LARGE)
+    with open("tokens.bin", "rb"):
+        read_files(inputs, {})
+    os.utime("tokens.bin", (1, 1))
+    assert not any(after_resume(inputs.known, b"{}"))
+    Path("tokens.bin").write_bytes(b"other" + LARGE)
+    resumed = after_resume(inputs.known, b"{}")
+    assert [finding.name for finding in (*resumed.data_changes, *resumed.other_changes)] == ["tokens.bin"]
 
 
 def test_equal_inode_does_not_vouch_for_a_held_file_without_a_birth_time(inputs, monkeypatch):

@@ -34,6 +34,11 @@ def record(setup, *arguments, saved=None):
     return SetupInputs.decode(inputs.encode())
 
 
+def changes(saved, now, *, incidental=None):
+    found = saved.changes(now, InputRecorder([]).launch)
+    return [change.text for change in found if incidental in (None, change.is_incidental)]
+
+
 def in_library(name, source):
     exec(compile(source, f"/site-packages/{name}.py", "exec"), {"__name__": name, "os": os})
 
@@ -55,10 +60,10 @@ def test_files_are_compared_however_they_are_read():
     write("1", *names)
     write("a = 1", "b.toml")
     saved = record(setup, "--config=./unread.yaml")
-    assert not saved.changes(record(setup, "--config=./unread.yaml"))
+    assert not changes(saved, record(setup, "--config=./unread.yaml"))
     write("2", *names)
     write("a = 2", "b.toml")
-    assert saved.changes(record(setup, "--config=./unread.yaml")) == [
+    assert changes(saved, record(setup, "--config=./unread.yaml")) == [
         f"the file {name} has changed" for name in names
     ]
 
@@ -76,7 +81,7 @@ def test_outputs_and_files_of_libraries_are_no_inputs():
     for text in "23":
         write(text, *names, "state.json")
         now = record(setup, "results.json")
-        assert not saved.changes(now)
+        assert not changes(saved, now)
         saved = saved.after_resume(now, applied=True)
 
 
@@ -103,9 +108,9 @@ def test_model_aware_resume_names_files_that_were_not_taken_for_configuration(mo
     prepare(1)
     saved = record(setup)
     assert saved.files["secrets/word"] != saved.files["rates.txt"]
-    assert not saved.changes(record(setup))
+    assert not changes(saved, record(setup))
     prepare(2)
-    assert saved.changes(record(setup)) == [f"the file {name} has changed" for name in names]
+    assert changes(saved, record(setup)) == [f"the file {name} has changed" for name in names]
 
 
 def test_added_and_removed_files_are_named_unless_they_have_moved():
@@ -115,9 +120,9 @@ def test_added_and_removed_files_are_named_unless_they_have_moved():
     write("1", "a.yaml")
     saved = record(setup)
     os.rename("a.yaml", "b.yaml")
-    assert not saved.changes(record(setup))
+    assert not changes(saved, record(setup))
     write("2", "b.yaml")
-    assert saved.changes(record(setup)) == ["the file a.yaml is no longer read", "the file b.yaml is new"]
+    assert changes(saved, record(setup)) == ["the file a.yaml is no longer read", "the file b.yaml is new"]
 
 
 def test_only_variables_that_the_script_asks_for_are_recorded(monkeypatch):
@@ -138,10 +143,68 @@ def test_ignored_change_is_named_until_it_is_applied(monkeypatch):
     saved = record(lambda: os.getenv("DECAY"))
     monkeypatch.setenv("DECAY", "0.5")
     now = record(lambda: None, saved=saved)
-    assert saved.after_resume(now, applied=False).changes(now) == [
+    assert changes(saved.after_resume(now, applied=False), now) == [
         "the environment variable DECAY was not set and is `0.5`"
     ]
-    assert not saved.after_resume(now, applied=True).changes(now)
+    assert not changes(saved.after_resume(now, applied=True), now)
+
+
+def test_requeue_changes_nothing_but_details_of_the_launch(monkeypatch):
+    def job(number, rate=0.1, data="a"):
+        monkeypatch.setenv("SLURM_JOB_ID", str(number))
+        variables = {
+            "OUT": f"runs/{number}",
+            "HF_TOKEN": f"hf_{number}x",
+            "URL": f"http://10.0.0.{number % 99}/{data}",
+        }
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        names = ("run.yaml", f"{number}/run.yaml")
+        write(f"out: runs/{number}\nlr: {rate}", *names)
+        for name in names:
+            os.utime(name, (1, 1))
+
+        def setup():
+            return [*map(os.getenv, variables), *(Path(name).read_text() for name in names)]
+
+        return record(setup, "--api-key", f"key{number}", "--lr", str(rate), "--name", f"exp-{number}")
+
+    saved = job(4711)
+    for number in (4712, 4713):
+        now = job(number)
+        assert changes(saved, now) and not changes(saved, now, incidental=False)
+        saved = saved.after_resume(now, applied=False)
+    *certain, address = changes(saved, job(4714, 0.5, "b"), incidental=False)
+    assert "--lr 0.5" in certain[0] and "variable URL" in address
+    assert certain[1:] == [
+        "the file run.yaml has changed",
+        "the file 4711/run.yaml is no longer read",
+        "the file 4714/run.yaml is new",
+    ]
+
+
+def test_model_aware_resume_notices_other_large_data(monkeypatch):
+    def job(data):
+        Path("tokens.bin").write_bytes(data)
+        os.utime("tokens.bin", (1, 1))
+        return record(lambda: in_library("numpy", "open('tokens.bin', 'rb').close()"))
+
+    monkeypatch.setattr(mode, "_chosen", MODEL_AWARE)
+    data = bytes(2 << 20)
+    saved = job(data)
+    assert not changes(saved, job(data)) and not changes(saved, job(data + b"more"), incidental=False)
+    assert changes(saved, job(data[:-1] + b"x"), incidental=False) == ["the file tokens.bin has changed"]
+
+
+def test_files_that_a_library_lists_for_itself_are_no_new_settings():
+    def setup():
+        in_library("tracker", "[open(f'runs/{name}').close() for name in os.listdir('runs')]")
+
+    write("1", "runs/a.yaml")
+    saved = record(setup)
+    write("2", "runs/b.yaml")
+    os.utime("runs/b.yaml", (1, 1))
+    assert changes(saved, record(setup), incidental=True) == ["the file runs/b.yaml is new"]
 
 
 def test_secrets_are_compared_but_not_kept(monkeypatch):
@@ -160,8 +223,8 @@ def test_secrets_are_compared_but_not_kept(monkeypatch):
         return record(lambda: [os.getenv(name) for name in variables], *arguments)
 
     saved = job("hunter2")
-    changes = saved.changes(job("hunter3"))
-    assert len(changes) == 4 and "hunter" not in f"{saved}{changes}" and not saved.changes(job("hunter2"))
+    found = changes(saved, job("hunter3"))
+    assert len(found) == 4 and "hunter" not in f"{saved}{found}" and not changes(saved, job("hunter2"))
     assert saved.arguments[-1] == "5" and conceal_arguments(saved.arguments) == saved.arguments
 
 
