@@ -22,6 +22,7 @@ EDITS = {
     "module": ("workload.py", "hidden.tanh()", "hidden.relu()"),
     "script": ("train.py", "0.5 * ", "-0.25 * "),
     "config": ("config.json", '"width": 16', '"width": 24'),
+    "setting": ("config.json", f'"first_save": {START_STEP}', '"first_save": 1'),  # only between jobs
 }
 
 

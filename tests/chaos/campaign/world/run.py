@@ -20,6 +20,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from keepstep.errors import KeepstepError
+from keepstep.exit_codes import EXIT_USAGE
 from keepstep.ledger.incidents import read_incidents
 from tests.chaos.campaign.run import LIMIT_S, POLL_S, read_results
 from tests.chaos.campaign.world.allocation import Allocation
@@ -176,13 +177,15 @@ class WorldCampaign:
 
     def _preempt(self, *, then_cuts_power: bool) -> None:
         """Stop the job, and resume it on other nodes. After a power cut, the same checkpoint is resumed again."""
-        self._project.undo_edits()  # a resume would report them
+        self._project.undo_edits()  # a resume would refuse them
         self._totals.update(faults=1)
         self._job.process.terminate()
         assert self._job.exit_codes()[0] == 128 + signal.SIGTERM, self._job.output
         self._job.close()
         assert self._project.results()["results/summary"] == b"stopped", self._job.output
         stopped_step = self._steps()[0]
+        if not then_cuts_power:
+            self._refuse_setting()
         # A newer checkpoint of the script would be resumed instead, and lacks the optimizer.
         with self._project.without_saves() if then_cuts_power else contextlib.nullcontext():
             step = self._resume("preemption")
@@ -197,6 +200,15 @@ class WorldCampaign:
             self._totals.update(faults=1)
             self._job.close()
         assert self._resume("power cut") == step, self._job.output
+
+    def _refuse_setting(self) -> None:
+        """Launch the stopped job with an edited configuration, and then undo that."""
+        self._project.edit("setting")
+        self._start()
+        assert self._job.process.wait(LIMIT_S) == EXIT_USAGE, self._job.output
+        assert "the file config.json has changed" in " ".join(self._job.output.split()), self._job.output
+        self._job.close()
+        self._project.undo_edits()
 
     def _resume(self, fault: str) -> int:
         """Launch the job again, and return the step of its checkpoint."""
@@ -214,11 +226,15 @@ class WorldCampaign:
     # ---- the job's state ----
 
     def _launch(self) -> None:
+        self._start()
+        self._settle("the start")
+
+    def _start(self) -> None:
         self._allocations.append(
             Allocation(self._folder, len(self._allocations), self._server, self._plan.storage)
         )
-        self._job.start(self._project.folder, _environment(self._project))
-        self._settle("the start")
+        launch = {"RUN_TAG": time.strftime("run-%Y%m%d-%H%M%S")}
+        self._job.start(self._project.folder, _environment(self._project) | launch)
 
     def _settle(self, what: str) -> None:
         """Wait until the job trains with all its copies."""

@@ -20,6 +20,7 @@ from torch import nn
 
 CONFIG = json.loads(Path("config.json").read_text())
 LAST_STEP_FILE = Path(os.environ["LAST_STEP_FILE"])
+RUN_TAG = os.environ.get("RUN_TAG")  # differs in each launch, which must not stop a resume
 SAVES_ARE_OFF = LAST_STEP_FILE.with_name("saves-are-off")
 FEATURES = 16
 BATCH_SIZE = 2
