@@ -1,6 +1,7 @@
 """A model-aware job that resumes with new settings equals one that changes them by hand."""
 
 import json
+import time
 
 import pytest
 
@@ -75,3 +76,18 @@ def test_new_settings_take_effect_with_the_flag_and_then_stay(tmp_path, monkeypa
         assert {console.count(text) for text in (heading, *CHANGES)} == {1}, job.output
     assert FLAG not in last.output, last.output
     assert_continues(reference.reports, [job.reports for job in (first, warned, changed, last)], starts)
+
+
+def test_requeued_job_with_a_generated_configuration_resumes_by_itself(tmp_path):
+    for job_id in ("4711", "4712"):
+        file = tmp_path / f"run-{job_id}.json"
+        file.write_text(json.dumps(OLD | {"steps": 5, "name": f"sweep-{job_id}", "created": time.time()}))
+        job = jobs.run_job(
+            tmp_path / job_id,
+            (str(jobs.SCRIPT.with_name("configured.py")), "ddp", str(file)),
+            ranks=2,
+            options=["--checkpoint-dir", str(tmp_path / "saved"), *SAVING],
+            env={"CLUSTER_JOB_ID": job_id},
+        )
+        assert job.status == 0, job.output
+    assert "at step 3" in job.output, job.output
