@@ -61,7 +61,7 @@ def load_part(
         if saved.replica is not None:
             replicas.after_copy(reader.step, record["annex"], saved.replica)
     else:
-        protected.inexact.mark(RECORD_LOST, once=True)
+        protected.inexact.mark_wrong(RECORD_LOST)
         cursor, final_barriers, generators = saved.position
     recorder.first_step = reader.step
     replicas.after_load()

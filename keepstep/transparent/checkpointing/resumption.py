@@ -169,6 +169,7 @@ class Resumption(StateSource):
         file_rules.on_longer_file = None
         self._check_identity()  # the restore has imported the libraries that the script needed later
         mirror = self._read_tensors()
+        self._session.checkpoints.reject_if_wrong(self._session.inexact.wrong)
         self._connect(*self._settle_changes(optimizer))
         # The due update belongs to the saved run.
         if mirror is not None and self._adaptation is not None:
@@ -188,6 +189,11 @@ class Resumption(StateSource):
 
     def mark_inexact(self, reason: str) -> None:
         self._inexact_reasons.append(reason)
+
+    def mark_wrong(self, reason: str) -> None:
+        self.mark_inexact(reason)
+        self._session.inexact.mark_wrong(reason)
+        self._session.checkpoints.reject_if_wrong(self._session.inexact.wrong)
 
     @contextlib.contextmanager
     def handling_errors(self) -> Iterator[None]:
@@ -238,7 +244,8 @@ class Resumption(StateSource):
             tensors.restore.rebuild(source)
             return source
         self._inexact_reasons += tensors.restore.receive_stored(source)
-        self._inexact_reasons.append(source.why_inexact(tensors.mirroring.mirrored_optimizers()) or "")
+        if reason := source.why_inexact(tensors.mirroring.mirrored_optimizers()):
+            self.mark_wrong(reason)
         return None
 
     def _settle_changes(self, optimizer: Optimizer) -> tuple[list[str], list[str]]:

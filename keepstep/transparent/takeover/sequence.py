@@ -16,7 +16,7 @@ Failures: no phase can be undone, so an error ends the process.
     WARM_UP, RESTORE_HEAP    The job rolls back or ends    The checkpoint is rejected  "unrestorable"
     LOAD_TENSORS             A new generation repeats it,  The same. An older one      "unrestorable"
                              unless no copy is valid       replaces a damaged one
-    Wrong tensors            The job rolls back or ends    A warning                   "failed"
+    Wrong tensors            The job rolls back or ends    A rollback skips it         "failed"
     Any other difference     The repeated step decides     A warning                   "failed"
 """
 

@@ -37,6 +37,7 @@ from keepstep.exit_codes import EXIT_STRANDED
 from keepstep.wire.memory.shared_memory import Phase, WorkerSegment
 from keepstep.worker.process import stop_signal
 from keepstep.worker.process.output import print_own
+from keepstep.worker.session.inexact import WrongRecovery
 
 MAX_REASON_CHARS = 2000
 MAX_CHANGE_CHARS = 500
@@ -187,6 +188,11 @@ class CheckpointControl:
         """Whether this launch has saved `to_load`."""
         path = self.to_load
         return self._spec is not None and path is not None and self._spec.is_from_this_launch(path.name)
+
+    def reject_if_wrong(self, wrong: WrongRecovery | None) -> None:
+        """Have a rollback take an older checkpoint than one with wrong state. A new launch has the user's consent."""
+        if wrong is not None and self.is_rollback:
+            self.reject(wrong.reason, damaged=True)
 
     def loaded(
         self, step: int, lineage: str, *, applied: Sequence[str] = (), ignored: Sequence[str] = ()

@@ -3,7 +3,9 @@
 Each is real, as are the session and the records' codec. The script, the sandbox and the agent record their calls.
 """
 
+import contextlib
 import errno
+import functools
 from unittest import mock
 
 import pytest
@@ -21,6 +23,7 @@ from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import CommitRecord, CommitState, RecordCodec, WarmupRoute
 from keepstep.transparent.takeover import replacement
 from keepstep.worker.mirror.rebuild import RebuildError
+from keepstep.worker.session.checkpoint_control import CheckpointControl
 from tests.support.transparent_session import Exited, LoneSession
 
 STEP_1 = Lineage().extend(Attempt(0, 0))
@@ -245,6 +248,18 @@ def test_resumption_warns_of_every_inexact_reason(make_resumption, parts, capsys
     source.load_tensors(None)
     source.resume(None)
     assert "bit-identical: from the save; from the heap; from the tensors" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("is_rollback", [False, True])
+def test_only_a_new_launch_resumes_wrong_tensors(make_resumption, session, parts, is_rollback):
+    control = parts.checkpoints
+    control.is_rollback = is_rollback
+    control.reject_if_wrong = functools.partial(CheckpointControl.reject_if_wrong, control)
+    session.inexact.mark_wrong("overwritten")
+    with pytest.raises(Exited) if is_rollback else contextlib.nullcontext():
+        make_resumption().load_tensors(None)
+    assert control.reject.call_args_list == [mock.call("overwritten", damaged=True)] * is_rollback
+    assert control.loaded.called != is_rollback
 
 
 def test_resumption_rejects_a_change_that_only_the_restore_reveals(make_resumption, parts):
