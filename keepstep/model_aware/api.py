@@ -42,6 +42,7 @@ from keepstep.worker.process.connections.agent_client import Identity
 from keepstep.worker.process.errors.error_origin import at_script_line
 from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.process.self_test import MODEL_AWARE_PART, NCCL_PART, why_self_test_fails
+from keepstep.worker.process.timers.table import script_timers
 from keepstep.worker.process.torch_internals import NCCL, supports_hot_spares, why_unavailable
 from keepstep.worker.session.checks import LAST_REJECTED_STEP
 from keepstep.worker.session.faults import Faults
@@ -155,6 +156,7 @@ def _why_unprotected(backend: str | None) -> str | None:
     return reason
 
 
+@script_timers.held()
 def _init_protected(
     backend: str | None, symmetric: bool, on_rank_change: Callable[[int, int], None] | None
 ) -> Run:

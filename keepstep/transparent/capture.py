@@ -32,6 +32,7 @@ from keepstep.transparent.tensors import NoReplica, TensorState
 from keepstep.transparent.tensors.optim import traits
 from keepstep.worker.process.devices import has_current_context
 from keepstep.worker.process.inputs import input_recorder
+from keepstep.worker.process.timers.table import script_timers
 from keepstep.worker.tensors import generators
 
 MAX_WAYPOINTS = 64
@@ -204,6 +205,7 @@ class ScriptState:
             tensors=pages,
             groups=self.collectives.groups.state(),
             clocks=clocks.read(),
+            timers={} if sandbox.active() else script_timers.capture(),
         )
         problems = (*snapshot.problems, *tensor_problems) if stack else (OUTSIDE_SCRIPT,)
         return Captured(state, snapshot.native, problems)
@@ -218,6 +220,8 @@ class ScriptState:
         Returns:
             The inputs of the update, and how the restored state differs from `state`, if it does.
         """
+        if final:  # first, because the heap waits for the threads that had ended on the lost rank
+            script_timers.restore(state.timers)
         loaders.before_restore()
         external_resources.before_restore()
         self.tensors.restore.begin_restore(state.tensors, point.optimizer, final=final)

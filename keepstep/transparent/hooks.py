@@ -52,6 +52,7 @@ from keepstep.worker.process.cuda_graphs import is_capturing
 from keepstep.worker.process.devices import gpu_of
 from keepstep.worker.process.forked_exit import flush_open_files
 from keepstep.worker.process.self_test import NCCL_PART, TRANSPARENT_PART, SelfTestPart, why_self_test_fails
+from keepstep.worker.process.timers.table import script_timers
 from keepstep.worker.tensors import rnn_dropout
 
 Result = TypeVar("Result")
@@ -136,6 +137,7 @@ class _Hooks:
 
         return init_process_group
 
+    @script_timers.held()
     def _start(self, options: dict[str, Any]) -> None:
         if reason := _unsupported_reason(options):
             self._declined = True
@@ -247,7 +249,8 @@ class _Hooks:
             return
         self._ended = True
         flush_open_files()  # once all ranks have ended, nobody would write their contents again
-        self._observer.script_ended(succeeded=succeeded)
+        with script_timers.held():  # without Keepstep, the process would not wait for the other ranks
+            self._observer.script_ended(succeeded=succeeded)
 
 
 def _why_no_commit_point() -> str | None:

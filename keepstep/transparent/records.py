@@ -11,7 +11,7 @@ import json
 import struct
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import accumulate, chain, pairwise
 from typing import Any, cast
 
@@ -20,6 +20,7 @@ from keepstep.transparent.process.clocks import ClockReading
 from keepstep.wire.chunks import CHUNK_BYTES, Chunk, pack_index
 from keepstep.worker.backup.buffers import BufferCopy
 from keepstep.worker.backup.chunks import ChunkWriter
+from keepstep.worker.process.timers.table import StoredTimers
 from keepstep.worker.session.session import Session
 
 _MAGIC = b"KST1"
@@ -43,6 +44,7 @@ class CommitState:
     tensors: tuple[bytes, ...]
     groups: bytes
     clocks: ClockReading | None = None  # releases up to 0.4.0 stored none
+    timers: StoredTimers = field(default_factory=dict)  # not stored with a waypoint
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,6 +143,7 @@ class RecordCodec:
             "rereading_s": round(record.rereading_s, 1),
             "native_by_name": route.native,
             "first_heaps": {site: pages.add_all(heap) for site, heap in route.first_heaps.items()},
+            **({"timers": record.state.timers} if record.state.timers else {}),
             **({"identity": pages.add(record.identity)} if record.identity else {}),
             **({"outputs": pages.add_all(record.outputs)} if record.outputs else {}),
             **({"undo": pages.add(record.undo)} if record.undo else {}),
@@ -225,7 +228,7 @@ class RecordCodec:
         )
         identity = pages[contents["identity"]] if "identity" in contents else b""
         return CommitRecord(
-            _unpack_state(contents["state"], pages),
+            replace(_unpack_state(contents["state"], pages), timers=contents.get("timers", {})),
             route,
             self._journal(data, at),
             identity,

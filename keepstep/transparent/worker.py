@@ -51,6 +51,7 @@ from keepstep.worker.process import output
 from keepstep.worker.process.connections.agent_client import Identity
 from keepstep.worker.process.cuda_graphs import is_capturing
 from keepstep.worker.process.devices import gpu_of, has_current_context, shown_gpu
+from keepstep.worker.process.timers.table import script_timers
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.rank_environment import set_rank_environment
@@ -281,7 +282,8 @@ class TransparentWorker:
             return None
         if start.own_check is not None and not start.own_check.at_commit_point(point):
             return None
-        return self._takeover.before_update(point)
+        with script_timers.held():
+            return self._takeover.before_update(point)
 
     def after_update(self, optimizer: Optimizer) -> None:
         """End a commit point."""

@@ -30,6 +30,7 @@ from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.process.inputs.job_times import JobTimes
 from keepstep.worker.process.inputs.resume_check import ResumeCheck, why_refused
+from keepstep.worker.process.timers.table import for_new_job, script_timers
 from keepstep.worker.session.part_writer import PartWriter
 from keepstep.worker.tensors.tensors import local_part
 
@@ -67,6 +68,7 @@ class Checkpointer:
 
     # ---- resuming -------------------------------------------------------------------------------
 
+    @script_timers.held()
     def resume(self) -> bool:
         """Load the checkpoint that the job starts from. Returns False if there is none, and never if it fails."""
         session, control = self._session, self._control
@@ -103,6 +105,9 @@ class Checkpointer:
         # A new rank has only another rank's setup to compare its own with.
         if session.rank < saved_ranks:
             self._refuse_changes()
+        if not control.is_rollback:
+            self._recorder.timers = for_new_job(self._recorder.timers)
+        script_timers.restore(self._recorder.timers)
         control.loaded(reader.step, reader.lineage, applied=settings.applied, ignored=settings.ignored)
         if resized is not None:
             self._first_step += reader.step

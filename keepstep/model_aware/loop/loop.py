@@ -43,6 +43,7 @@ from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import overhead
 from keepstep.worker.process.errors import error_classifier
+from keepstep.worker.process.timers.table import script_timers
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery.recovery_steps import report_resumed
@@ -195,6 +196,7 @@ class Loop:
                 continue
             if self._just_promoted:  # the rank's state is restored, and no step has run yet
                 self._just_promoted = False
+                script_timers.restore(self.recorder.timers)
                 self._on_promoted()
             if self.progress.final_barriers:  # this worker took over a rank that had finished
                 self.progress.final_step = self._steps_done

@@ -24,6 +24,7 @@ from keepstep.wire.memory.shared_memory import Phase
 from keepstep.wire.messages import WHOLE, ReplayLogStored
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import priority
+from keepstep.worker.process.timers.table import script_timers
 from keepstep.worker.session.rank_environment import exit_if_child_read_rank, set_rank_environment
 from keepstep.worker.session.startup.spare_check import device_of, held_bytes
 from keepstep.worker.session.timeouts import timeout_s
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 FIRST_POLL_S, LAST_POLL_S = 0.1, 2.0  # each poll queries other agents
 
 
+@script_timers.held()
 def fetch_replay_log(session: ModelAwareSession, rank: int, *, whole: bool = False) -> ReplayLog:
     """Fetch the replay log of `rank`, waiting until its setup is over, or with `whole` its first steps too."""
     limit_s = timeout_s(session, "setup")

@@ -26,6 +26,7 @@ from keepstep.model_aware.state.registry import Protected
 from keepstep.wire.chunks import CHUNK_BYTES, DIGEST_BYTES, Chunk, pack_index
 from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.worker.backup.chunks import ChunkWriter, split
+from keepstep.worker.process.timers.table import StoredTimers, script_timers, without_step_timers
 from keepstep.worker.session.checks import Checks
 from keepstep.worker.tensors import rng, rnn_dropout, serialization
 
@@ -208,6 +209,7 @@ class StateRecorder:
         self._modes = b""
         self._trained_count = len(protected.parameters())
         self.gradients = GradientSnapshot()
+        self.timers: StoredTimers = {}  # as of the last barrier, so that their running is no late change
         self.first_step = 0  # or that of the checkpoint which this worker has loaded
         self.extras = b""  # opaque bytes that every record carries; changing them is not a late change
         self.on_record: Callable[[str, int, str, bytes], None] | None = None  # sends a record to the backup
@@ -257,10 +259,17 @@ class StateRecorder:
     def _body(self, cursor: dict[str, Any] | None, final_barriers: int) -> Body:
         """Serialize everything in the record except the random generators."""
         per_rank = self._protected.per_rank
-        plain = cursor is None and not self._recorded_buffers and not per_rank
+        plain = cursor is None and not self._recorded_buffers and not per_rank and not self.timers
         if plain and final_barriers in self._plain_body:
             return self._plain_body[final_barriers]
-        content = {"cursor": cursor, "closed": final_barriers, "buffers": self.own_buffers(), "per_rank": {}}
+        content: dict[str, Any] = {
+            "cursor": cursor,
+            "closed": final_barriers,
+            "buffers": self.own_buffers(),
+            "per_rank": {},
+        }
+        if self.timers:
+            content["timers"] = self.timers
         if per_rank:
             content["per_rank"] = {name: stateful.view(value) for name, value in per_rank.items()}
             content["assigned"] = self._bindings.observe(per_rank)
@@ -285,6 +294,8 @@ class StateRecorder:
         self, step: int, lineage: str, cursor: dict[str, Any] | None, final_barriers: int
     ) -> None:
         """Write the commit barrier's record: the state with which this rank will start `step`."""
+        timers = script_timers.capture()
+        self.timers = timers and without_step_timers(timers)
         pieces = (self._body(cursor, final_barriers), self._packer.pack(rng.capture()))
         self._barrier_key = None if final_barriers else (step, lineage)
         self._barrier_cursor, self._barrier_entries = cursor, len(self._protected.per_rank)
@@ -374,6 +385,7 @@ class StateRecorder:
         """
         record = decode_record(payload)
         self.load_buffers(record)
+        self.timers = record.get("timers", {})
         if record["per_rank"]:
             unbind(dict(self._protected.per_rank), record["assigned"])
             self._protected.load_per_rank_values(record["per_rank"])

@@ -49,6 +49,7 @@ from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.mirror.rebuild import RebuildError
 from keepstep.worker.process.inputs.resume_check import why_refused
 from keepstep.worker.process.inputs.setup_inputs import file_change
+from keepstep.worker.process.timers.table import for_new_job
 from keepstep.worker.tensors import serialization
 
 _MAX_LISTED_FILES = 40
@@ -109,6 +110,8 @@ class Resumption(StateSource):
         self._files = ScriptFiles(session, stored, record.undo)
         # The clocks were set before the script's first line. From the saved reading, a restore would count the queue.
         state = dataclasses.replace(record.state, clocks=clocks.read())
+        if not session.checkpoints.is_rollback:
+            state = dataclasses.replace(state, timers=for_new_job(state.timers))
         route = dataclasses.replace(record.route, files=stored.history)
         self.record = CommitRecord(state, route, segment_history=record.segment_history)
         self._first_heaps: dict[str, tuple[bytes, ...]] = {}

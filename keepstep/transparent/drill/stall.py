@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from keepstep.core import drill_budget
 from keepstep.worker.process import overhead
 from keepstep.worker.process.counters import COUNTERS
+from keepstep.worker.process.timers.table import script_timers
 
 
 class StallLimitError(Exception):
@@ -27,6 +28,8 @@ class StallClock:
         self._open_sections = 0
         self._opened_s = 0.0
         self._closed_s = 0.0
+        # The other ranks probably have this one's watchdogs, and cannot know that a drill delays them.
+        self._allowed_by_script_s = script_timers.slack_s / 2
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -62,7 +65,7 @@ class StallClock:
     @property
     def left_s(self) -> float:
         """The time until the rank must stop serving the drill."""
-        return max(0.0, drill_budget.STOP_AT_S - self.spent_s)
+        return max(0.0, min(drill_budget.STOP_AT_S, self._allowed_by_script_s) - self.spent_s)
 
     def check(self) -> None:
         """Raise StallLimitError if no time is left."""

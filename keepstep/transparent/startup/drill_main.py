@@ -23,6 +23,7 @@ from keepstep.transparent.sandbox.network import guard
 from keepstep.transparent.sandbox.network.ports import PrivatePorts
 from keepstep.transparent.startup import bootstrap
 from keepstep.worker.process import local_rank, output, script_runner
+from keepstep.worker.process.timers.table import script_timers
 from keepstep.worker.session import rank_environment
 
 
@@ -68,6 +69,7 @@ def main() -> None:
         Path("/proc/self/oom_score_adj").write_text("1000", encoding="ascii")
     output.tolerate_full_disk()
     launch.begin(command)
+    script_timers.hold_for_good()  # it runs at the lowest priority, and long after the rank
     catalog.declare()
     sandbox.enter()
     sandbox.fetch_history(rank)

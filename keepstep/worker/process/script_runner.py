@@ -14,6 +14,8 @@ from importlib.machinery import BuiltinImporter, SourceFileLoader
 from types import TracebackType
 from typing import Any
 
+from keepstep.worker.process.timers import patches as timer_patches
+
 CANNOT_OPEN = 2  # Python's own exit code for a missing script
 # Called with the exception or non-zero exit that ends the script. Unlike `sys.excepthook`, no script replaces them.
 failure_hooks: list[Callable[[BaseException], None]] = []
@@ -70,6 +72,7 @@ def run(command: Sequence[str], *, on_end: Callable[[bool], None] = lambda succe
     sys.orig_argv = list(command)
     _reseed()
     _forget_own_command()
+    timer_patches.install()
     words = list(command[2:])
     main = sys.modules["__main__"] = types.ModuleType("__main__")
     # Multiprocessing's name for it, under which spawned children pickle its classes.

@@ -116,6 +116,7 @@ class CheckpointControl:
         self._worker = session.machine.worker
         self.emergency_saver: EmergencySaver | None = None
         self.abandoned_generation = -1
+        self.last_saved_step: int | None = None
         self.on_emergency_save: Callable[[], None] = lambda: None
         self.on_warm_up_error: Callable[[BaseException], None] = lambda error: None
         self._request: SaveCheckpoint | None = None
@@ -276,6 +277,7 @@ class CheckpointControl:
         name = self._begun = self._spec.name(step, self._barrier.number)
         self._holds = self._due is BarrierRequest.SAVE_AND_STOP
         self._due = BarrierRequest.NONE
+        self.last_saved_step = step
         self._lineages[name] = (step, lineage, clock.running_s())
         if self._leads:
             grows = self._signaled is not None and self._signaled.grows

@@ -95,9 +95,8 @@ def relevant_frames(frames: list[FrameType]) -> list[FrameType]:
 
 def _queue_in(frames: list[FrameType], method: Any) -> Any:
     """Return the queue in whose `put` or `get` a thread is, or None."""
-    return next(
-        (variables_of(frame).get("self") for frame in frames if frame.f_code is method.__code__), None
-    )
+    code = inspect.unwrap(method).__code__
+    return next((variables_of(frame).get("self") for frame in frames if frame.f_code is code), None)
 
 
 def _has_ended(thread: threading.Thread) -> bool:

@@ -7,6 +7,7 @@ A replacement's setup starts the same thread, which gets the captured variables 
 from __future__ import annotations
 
 import contextlib
+import inspect
 import itertools
 import queue
 import sys
@@ -32,9 +33,10 @@ from keepstep.transparent.snapshot.interpreter.thread_survey import (
 from keepstep.transparent.snapshot.kinds.base import Scope
 from keepstep.transparent.snapshot.modules import is_user_namespace
 from keepstep.transparent.snapshot.walker import HeapWalker
+from keepstep.worker.process.timers.patches import is_patch_frame
 
 _PREFIX, _SOURCE = "thread ", "<waits for>"
-_WAITS = (queue.Queue.get.__code__, threading.Event.wait.__code__)
+_WAITS = (inspect.unwrap(queue.Queue.get).__code__, inspect.unwrap(threading.Event.wait).__code__)
 _PUT = queue.Queue.put.__code__
 _CONDITION_WAIT = threading.Condition.wait.__code__
 # How long threads get to become idle: before the first capture, and in a replacement or drill.
@@ -110,7 +112,8 @@ def _other_stacks() -> dict[int, list[FrameType]]:
 def _frames_up_to(top: FrameType | None) -> list[FrameType]:
     frames = []
     while top is not None:
-        frames.append(top)
+        if not is_patch_frame(top):
+            frames.append(top)
         top = top.f_back
     return frames[::-1]
 

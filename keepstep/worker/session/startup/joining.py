@@ -32,6 +32,7 @@ from keepstep.worker.session.session import Session
 from keepstep.worker.session.shutdown import ExitHooks
 from keepstep.worker.session.startup.group_setup import group_setup
 from keepstep.worker.session.startup.spare_check import SpareCheck
+from keepstep.worker.session.timer_holds import watch_holds
 from keepstep.worker.session.watchers.stall_watch import StallWatch
 from keepstep.worker.tensors import rnn_dropout
 from keepstep.worker.tensors.device_budget import watch_peak_resets
@@ -51,6 +52,7 @@ def start_session(
     rnn_dropout.watch()
     session.start()
     StallWatch(session).start()
+    watch_holds(session, progress, waits_out_failures=mode == "transparent")
     session.link.send(ModeChosen(worker=session.worker, mode=mode))
     enter_init(session)
     configure_multiprocessing(os.path.dirname(session.identity.socket_path), session.identity.segment_path)

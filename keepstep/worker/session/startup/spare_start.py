@@ -37,6 +37,7 @@ from keepstep.worker.process.connections.agent_client import HANDSHAKE_TIMEOUT_S
 from keepstep.worker.process.errors.storage_errors import storage_error
 from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.process.output import print_own
+from keepstep.worker.process.timers.table import script_timers
 from keepstep.worker.session.rank_environment import guard_rank_variables, set_rank_environment
 
 RECONNECT_S = 0.2
@@ -148,6 +149,7 @@ class RankWaiter:
             if self._agent is not None:
                 framing.send_frame(self._agent, codec.encode(message))
 
+    @script_timers.held()
     def wait(self, while_idle: Callable[[], None] = lambda: None) -> int:
         """Report this worker as idle and return its rank. Exits the process if it will never get one.
 
