@@ -25,6 +25,7 @@ from keepstep.transparent.sandbox.file_clock import dividing_time_ns
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
+from keepstep.transparent.sandbox.network.answers import answer_log
 from keepstep.transparent.snapshot import Heap, Image
 from keepstep.transparent.snapshot.images.image import without_data
 from keepstep.transparent.snapshot.interpreter.stack import Stack
@@ -299,6 +300,10 @@ class RouteTracker:
             )
         elif new_site or (captured.native - route.native and self._can_add_waypoint()):
             route = self._with_waypoint(captured, new_site=new_site)
+        if state.step == 0 or len(route.waypoints) > len(self._route.waypoints):
+            answer_log.extend_route()
+        if route.answers is not answer_log.route:
+            route = dataclasses.replace(route, answers=answer_log.route)
         if new_site and self._keeps_first_heaps and state.heap:
             heaps = {**route.first_heaps, state.site: without_data(state.heap)}
             route = dataclasses.replace(route, first_heaps=heaps)

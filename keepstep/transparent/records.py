@@ -5,6 +5,7 @@ A record is self-contained. It is stored as chunks, so pages that have not chang
 
 from __future__ import annotations
 
+import enum
 import hashlib
 import hmac
 import json
@@ -32,6 +33,13 @@ _MIN_GROUPED_BYTES, _MEAN_GROUP_PAGES = 1 << 10, 16
 _UNPRUNED_SHARE = 1 / 256  # of a record's size
 _JOURNAL_PAGE = struct.Struct("<I32s")  # its length and signature. Such pages may follow a record.
 _AMENDMENTS_PER_PRUNING = 256  # a migration's target may be downloading the chunks that they replace
+
+
+class JournalKind(enum.Enum):
+    """The journals that follow a record. A page's signature covers the value, and so tells its kind."""
+
+    FILES = b"journal"
+    ANSWERS = b"answers"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +75,7 @@ class WarmupRoute:
 
     Attributes:
         setup_results: The results of the collectives before the first commit point.
+        answers: The answers to the HTTP requests of the setup and of the waypoints. No checkpoint holds them.
         files: The sandbox's encoded `History`: which files the job had created by then, and what it has read.
         inputs: The encoded `SetupInputs` that are in effect, if the job saves checkpoints.
         held_files: The versions of the files that the rank has open or mapped now, as JSON.
@@ -76,6 +85,7 @@ class WarmupRoute:
     """
 
     setup_results: bytes = b""
+    answers: bytes = b""
     files: bytes = b""
     held_files: bytes = b"{}"
     inputs: bytes = b""
@@ -97,6 +107,7 @@ class CommitRecord:
         outputs: The pages of the rank's `CommittedOutput`, if it has lately written to shared storage.
         rereading_s: About how long a restore would read data again.
         undo: The rank's encoded `UndoState`, in a job with checkpoints.
+        answers: The pages of the rank's HTTP requests since the commit point. No checkpoint holds them.
     """
 
     state: CommitState
@@ -108,6 +119,7 @@ class CommitRecord:
     rereading_s: float = 0.0
     undo: bytes = b""
     buffers: tuple[BufferCopy, ...] = ()
+    answers: tuple[bytes, ...] = ()
 
 
 class RecordCodec:
@@ -144,6 +156,7 @@ class RecordCodec:
             "native_by_name": route.native,
             "first_heaps": {site: pages.add_all(heap) for site, heap in route.first_heaps.items()},
             **({"timers": record.state.timers} if record.state.timers else {}),
+            **({"answers": pages.add(route.answers)} if route.answers else {}),
             **({"identity": pages.add(record.identity)} if record.identity else {}),
             **({"outputs": pages.add_all(record.outputs)} if record.outputs else {}),
             **({"undo": pages.add(record.undo)} if record.undo else {}),
@@ -183,9 +196,9 @@ class RecordCodec:
         self._previous = {id(page): page for page in pages}
         return groups
 
-    def encode_journal_page(self, page: bytes) -> list[Chunk]:
-        """Return the chunks of a page of the journal, which follow those of `encode`."""
-        return _split(_JOURNAL_PAGE.pack(len(page), self._sign(b"journal" + page)) + page)
+    def encode_journal_page(self, page: bytes, kind: JournalKind = JournalKind.FILES) -> list[Chunk]:
+        """Return the chunks of a page of a journal, which follow those of `encode`."""
+        return _split(_JOURNAL_PAGE.pack(len(page), self._sign(kind.value + page)) + page)
 
     def decode(self, data: bytes) -> CommitRecord:
         """Return the record in `data`. Raises RestoreError unless this rank of this job encoded it."""
@@ -215,6 +228,7 @@ class RecordCodec:
         )
         route = WarmupRoute(
             setup_results=pages[contents["setup"]],
+            answers=pages[contents["answers"]] if "answers" in contents else b"",
             files=pages[contents["files"]],
             inputs=pages[contents["inputs"]] if "inputs" in contents else b"",
             held_files=pages[contents["held_files"]] if "held_files" in contents else b"{}",
@@ -227,27 +241,33 @@ class RecordCodec:
             },
         )
         identity = pages[contents["identity"]] if "identity" in contents else b""
+        journals = self._journals(data, at)
         return CommitRecord(
             replace(_unpack_state(contents["state"], pages), timers=contents.get("timers", {})),
             route,
-            self._journal(data, at),
+            tuple(journals[JournalKind.FILES]),
             identity,
             contents.get("segment_history", ""),
             tuple(pages[number] for number in contents.get("outputs", ())),
             rereading_s=contents.get("rereading_s", 0.0),
             undo=pages[contents["undo"]] if "undo" in contents else b"",
             buffers=tuple(map(BufferCopy.from_stored, contents.get("buffers", ()))),
+            answers=tuple(journals[JournalKind.ANSWERS]),
         )
 
-    def _journal(self, data: bytes, at: int) -> tuple[bytes, ...]:
-        pages = []
+    def _journals(self, data: bytes, at: int) -> dict[JournalKind, list[bytes]]:
+        journals: dict[JournalKind, list[bytes]] = {kind: [] for kind in JournalKind}
         while at < len(data):
             start = at + _JOURNAL_PAGE.size
             size, signature = _JOURNAL_PAGE.unpack(data[at:start].ljust(_JOURNAL_PAGE.size))
-            pages.append(data[start : (at := start + size)])
-            if not hmac.compare_digest(signature, self._sign(b"journal" + pages[-1])):
+            page = data[start : (at := start + size)]
+            for kind, pages in journals.items():
+                if hmac.compare_digest(signature, self._sign(kind.value + page)):
+                    pages.append(page)
+                    break
+            else:
                 raise RestoreError("the snapshot does not match its signature")
-        return tuple(pages)
+        return journals
 
     def _read_group(self, data: bytes, at: int, sizes: list[int]) -> tuple[list[bytes], list[Chunk]]:
         """Return a group's pages with its chunks. Records share huge pages, such as the setup's results."""
@@ -323,6 +343,13 @@ def _split(data: bytes) -> list[Chunk]:
     return [Chunk(view[at : at + CHUNK_BYTES]) for at in range(0, len(data), CHUNK_BYTES)]
 
 
+_EncodedJournals = dict[JournalKind, list[tuple[bytes, list[Chunk]]]]
+
+
+def _chunks_of(journals: _EncodedJournals) -> list[Chunk]:
+    return [chunk for pages in journals.values() for _, chunks in pages for chunk in chunks]
+
+
 class RecordStore:
     """Stores this rank's records in its shared-memory segment and on its backup node."""
 
@@ -332,7 +359,9 @@ class RecordStore:
         self._chunk_writer = ChunkWriter(session.segment)
         self._committed: tuple[int, str, list[Chunk]] | None = None
         self._latest: tuple[int, str, list[Chunk]] | None = None
-        self._journal: list[tuple[bytes, list[Chunk]]] = []  # the pages that follow the committed record
+        # The pages that follow the committed record, and the latest.
+        self._journals: _EncodedJournals = {}
+        self._latest_journals: _EncodedJournals = {}
         self._amendments = self._unpruned_bytes = 0
         self._written: set[Chunk] = set()  # those of the last write
 
@@ -342,10 +371,12 @@ class RecordStore:
             # Each recovery stores the same step under another lineage, which must not evict the committed one.
             self._write(*self._amended())
         self._latest = (step, lineage, self._codec.encode(record))
-        # A replacement's record keeps its predecessor's journal.
-        journal = [chunk for page in record.journal for chunk in self._codec.encode_journal_page(page)]
+        self._latest_journals = {}
+        if record.journal or record.answers:  # a replacement's record keeps its predecessor's journals
+            self._latest_journals[JournalKind.FILES] = self._encoded(record.journal, JournalKind.FILES)
+            self._latest_journals[JournalKind.ANSWERS] = self._encoded(record.answers, JournalKind.ANSWERS)
         try:
-            self._write(step, lineage, self._latest[2] + journal)
+            self._write(step, lineage, self._latest[2] + _chunks_of(self._latest_journals))
         except OSError as error:
             route = record.route
             results_mib = (
@@ -357,36 +388,42 @@ class RecordStore:
 
     def mark_committed(self) -> None:
         """Note that the last stored record belongs to a committed step."""
-        self._committed, self._journal = self._latest, []
+        self._committed = self._latest
+        self._journals = self._latest_journals
+        self._latest_journals = {}
 
     def release(self) -> None:
         """Free this process's copies of the records. None is stored afterwards."""
         self._committed = self._latest = None
-        self._journal = []
+        self._journals = {}
+        self._latest_journals = {}
         self._written = set()
         self._codec.release()
 
-    def amend(self, journal: Sequence[bytes], step: int, *, durable: bool) -> None:
+    def amend(self, journal: Sequence[bytes], step: int, *, durable: bool, kind: JournalKind) -> None:
         """Store the record that started `step` again, with `journal`. Raises OSError if there is no room.
 
         With `durable`, wait for the backup nodes as the commit barrier does.
         """
         if self._committed is None or self._committed[0] != step:
             return
-        while self._journal and self._journal[-1][0] is not journal[len(self._journal) - 1]:
-            self._journal.pop()
-        self._journal += [
-            (page, self._codec.encode_journal_page(page)) for page in journal[len(self._journal) :]
-        ]
+        stored = self._journals.setdefault(kind, [])
+        del stored[len(journal) :]
+        while stored and stored[-1][0] is not journal[len(stored) - 1]:
+            stored.pop()
+        stored += self._encoded(journal[len(stored) :], kind)
         self._amendments += 1
         self._write(*self._amended(), prune=not self._amendments % _AMENDMENTS_PER_PRUNING)
         if durable:
             self._session.backup.wait_for_backup()
 
+    def _encoded(self, pages: Sequence[bytes], kind: JournalKind) -> list[tuple[bytes, list[Chunk]]]:
+        return [(page, self._codec.encode_journal_page(page, kind)) for page in pages]
+
     def _amended(self) -> tuple[int, str, list[Chunk]]:
         assert self._committed is not None
         step, lineage, chunks = self._committed
-        return step, lineage, chunks + [chunk for _, page in self._journal for chunk in page]
+        return step, lineage, chunks + _chunks_of(self._journals)
 
     def _write(self, step: int, lineage: str, chunks: list[Chunk], *, prune: bool = True) -> None:
         session, index = self._session, pack_index(chunks)

@@ -103,7 +103,7 @@ def test_rank_that_returns_finds_the_job_as_it_was(tmp_path):
     assert not job.ledger("incident")
 
 
-def test_service_hears_from_a_spare_only_once_the_rank_is_given_up(tmp_path):
+def test_early_warm_up_ends_before_it_connects_to_a_service(tmp_path):
     with (
         mock_service() as service,
         running(tmp_path, "ddp", f"{service.url}/register", options=["--drill-interval", "0"]) as job,
@@ -112,7 +112,7 @@ def test_service_hears_from_a_spare_only_once_the_rank_is_given_up(tmp_path):
         job.until(lambda: "its early warm-up needed a service" in job.output, "the spare to exit")
         assert len(service.requests) == 2
         assert "early_warm_up" not in await_recovery(job)["evidence"]
-        assert len(service.requests) == 3
+        assert len(service.requests) == 2  # the replacement gets the recorded answer
 
 
 def test_spare_that_has_got_the_rank_during_its_warm_up_may_use_a_service(tmp_path):
@@ -126,4 +126,4 @@ def test_spare_that_has_got_the_rank_during_its_warm_up_may_use_a_service(tmp_pa
         job.until(lambda: "rank 1 begins its setup" in log.read_text(), "the early warm-up")
         rank.kill()
         assert await_recovery(job)["replacements"] == {"1": 2}
-        assert len(service.requests) == 3
+        assert len(service.requests) == 2  # it connects, and gets the recorded answer

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import socket
 from collections import Counter
 
@@ -10,6 +11,7 @@ import pytest
 from keepstep.client.job import status_of
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.transparent.collectives.operations.log import SHARD_LIMIT_VARIABLE
+from keepstep.transparent.sandbox.network.exchanges import MAX_ANSWER_BYTES
 from tests.support.mock_service import mock_service
 from tests.support.waiting import wait_until
 from tests.transparent.harness import (
@@ -22,13 +24,21 @@ from tests.transparent.harness import (
 )
 from tests.transparent.harness.commands import command
 from tests.transparent.harness.drills import Drills, drill_results
-from tests.transparent.harness.plan import Call
+from tests.transparent.harness.plan import CATCH_UP, Call, Stop
+
+NO_DRILLS = ("--drill-interval", "0")
 
 
 @pytest.fixture
 def service():
     with mock_service() as running:
+        restart_queues(running)
         yield running
+
+
+def restart_queues(service):
+    for path in ("/0/next.npy", "/1/next.npy", "/next.npy"):
+        service.add_queue(path)
 
 
 @pytest.fixture
@@ -49,23 +59,62 @@ def take_writes(service):
 
 
 def test_a_healthy_job_sends_only_the_writes_that_it_sends_under_torchrun(tmp_path, service, port):
-    job = job_with(service, port, "work")
+    job = job_with(service, port, "work", "unrecorded")
     baseline = run_baseline(tmp_path / "baseline", job)
     expected = take_writes(service)
+    restart_queues(service)
     status = {}
     plan = [Drills(), Call(0, lambda run_dir: status.update(status_of(RunDirectory(run_dir))))]
     outcome = run_protected(tmp_path / "protected", job, plan)
 
     assert_equivalent(baseline, outcome)
-    assert take_writes(service) == expected == {"GET /next": 15}
+    assert take_writes(service) == expected
+    assert (expected["GET /1/next.npy"], expected["GET /next.npy"]) == (16, 15)
     results = {note["rank"]: note["result"] for note in drill_results(outcome.run_dir)}
     assert results == {0: "uses_service", 1: "passed"}
-    assert status["protection"]["on"] and service.address in status["verification"]["reason"]
+    assert status["protection"]["on"]
+    assert f"GET {service.address}/next.npy" in status["verification"]["reason"]
+
+
+def test_replacements_get_the_answers_that_their_ranks_got(tmp_path, service, port):
+    job = job_with(service, port, "register", "work", "long")
+    baseline = run_baseline(tmp_path / "baseline", job)
+    expected = take_writes(service)
+    restart_queues(service)
+    plan = [Drills(), Kill(at="taken"), Kill(at=CATCH_UP), Kill(ranks=(0,), at="posted")]
+    outcome = run_protected(tmp_path / "protected", job, plan)
+
+    assert_equivalent(baseline, outcome)
+    assert take_writes(service) == expected
+
+
+def test_a_recovery_reports_an_answer_that_was_too_large(tmp_path, service, port):
+    service.add_queue("/large", padding_bytes=MAX_ANSWER_BYTES)
+    job = JobDescription("services.py", [service.url, str(port), "work", "large"], options=NO_DRILLS)
+    outcome = run_protected(tmp_path, job, [Kill(3, at="taken")])
+
+    assert f"POST {service.address}/large got another answer" in outcome.console, outcome.describe()
+
+
+def test_a_resumed_rank_records_its_own_answers(tmp_path, service, port):
+    service.routes["/register"] = lambda: (200, {}, b"only for this job")
+    arguments = [service.url, str(port), "register", "work", "long"]
+    job = JobDescription("services.py", arguments, options=NO_DRILLS, checkpoints=tmp_path / "saved")
+    first = run_protected(tmp_path / "first", job, [Stop(5, number=signal.SIGTERM)])
+    saved = [path.read_bytes() for path in job.checkpoints.rglob("*") if path.is_file()]
+    assert saved and not any(b"only for this job" in data for data in saved), first.describe()
+    take_writes(service)
+    second = run_protected(tmp_path / "second", job, [Kill(30, at="taken")], after=first)
+
+    assert second.exit_code == 0 and not second.pending, second.describe()
+    writes = take_writes(service)
+    assert writes["POST /register"] == job.ranks
+    assert writes["GET /1/next.npy"] == writes["GET /0/next.npy"]
 
 
 @pytest.mark.parametrize("how", ["register", "register-in-thread", "register-by-curl"])
 def test_a_spare_contacts_a_service_only_once_it_has_a_rank(tmp_path, service, port, how):
-    job = job_with(service, port, how, "work", unverified=service.address)
+    job = job_with(service, port, how, "unrecorded", unverified=service.address)
     baseline = run_baseline(tmp_path / "baseline", job)
     take_writes(service)
     before_kill = Counter()
@@ -74,7 +123,8 @@ def test_a_spare_contacts_a_service_only_once_it_has_a_rank(tmp_path, service, p
 
     assert_equivalent(baseline, outcome)
     assert before_kill["POST /register"] == job.ranks
-    assert take_writes(service)["POST /register"] == 1
+    # Only a program's request is not recorded.
+    assert take_writes(service)["POST /register"] == (how == "register-by-curl")
     assert ("the next one waits earlier" in outcome.console) == (how == "register-by-curl")
 
 

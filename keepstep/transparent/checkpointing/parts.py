@@ -47,7 +47,9 @@ class StagedRank:
         except UntrustedError as error:
             raise CheckpointError(str(error)) from None
         # The header has the identity too, with the secrets among the arguments concealed.
-        chunks = record_codec(key, self.rank).encode(replace(self.record, identity=b""))
+        # A service's answers may be secret, and a later job asks for its own.
+        route = replace(self.record.route, answers=b"")
+        chunks = record_codec(key, self.rank).encode(replace(self.record, route=route, identity=b""))
         record = b"".join(chunk.data for chunk in chunks)
         blobs = {headers.RECORD: record, headers.VALUES: self.values}
         header = headers.CheckpointHeader(

@@ -36,6 +36,7 @@ from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.process import compiler_loading
 from keepstep.transparent.process.collector import collect_before_comparison
 from keepstep.transparent.records import CommitState, RecordCodec
+from keepstep.transparent.sandbox.network.answers import adopt_folders, answer_log
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import Difference, Heap, decode
 from keepstep.transparent.takeover.sequence import StateSource, Takeover, TakeoverPhase
@@ -103,6 +104,7 @@ class DrillRunner(StateSource):
         self._began_ns = time.time_ns()
         self._case = self._download(address)
         self.record = self._case.first
+        self._step_answers = adopt_folders(self._case.last.route.answers)
         self.has_tensors = purpose != case.CACHES
         self._cache_steps_left: int | None = None  # once a drill that fills caches has warmed up
         self._player: Player | None = None  # once the snapshot is restored
@@ -249,6 +251,7 @@ class DrillRunner(StateSource):
         with self.handling_errors(as_replacement=False):
             self._process_values = verdict.ProcessValues()
         sys.addaudithook(self._on_audit)
+        answer_log.begin_drilled_steps(self._step_answers)
         self._player = self._script.collectives.issuer.tap = Player(self._case.calls, self._diverged)
         adopted = ", ".join(sorted(map(".".join, self._script.heap.adopted)))
         log(f"the snapshot is restored. Adopted library state: {adopted or 'none'}")

@@ -24,6 +24,8 @@ from keepstep.transparent.drill.segment_timer import SegmentTimer
 from keepstep.transparent.drill.stall import StallClock, StallLimitError
 from keepstep.transparent.process.collector import collect_before_comparison
 from keepstep.transparent.records import CommitRecord, RecordCodec, WarmupRoute
+from keepstep.transparent.sandbox.network.answers import answer_log, with_folders
+from keepstep.transparent.sandbox.network.exchanges import MAX_ANSWER_BYTES
 from keepstep.transparent.snapshot.images.fields import variables_of
 from keepstep.transparent.snapshot.images.nodes import SCOPES
 from keepstep.transparent.tensors.restoring.rebuild import exceeds_replica, is_mirrored, left_to_peers
@@ -112,6 +114,7 @@ class _TappedSteps:
         awaited_kind: The kind of long segment for which the recording goes on, until it has one.
         segment_kinds: Those of the long segments so far.
         values: The batches and losses of each segment so far.
+        answers: The answers to their HTTP requests.
     """
 
     drill: _Drill
@@ -123,6 +126,7 @@ class _TappedSteps:
     awaited_kind: int | None = None
     segment_kinds: set[int] = field(default_factory=set)
     values: list[StepValues] = field(default_factory=list)
+    answers: bytearray = field(default_factory=bytearray)
 
     def is_compared_at(self, step: int) -> bool:
         """Return whether the drill will compare its own snapshot with that of commit point `step`."""
@@ -437,6 +441,8 @@ class DrillSource:
     def _continue_tapping(self, server: StateServer, tapped: _TappedSteps) -> None:
         record, first, tap = self._record, tapped.first, tapped.tap
         tapped.values.append(step_values.recorder.ended)
+        if len(tapped.answers) < SEGMENT_COUNT * MAX_ANSWER_BYTES:
+            tapped.answers += answer_log.ended_page()
         rejection = self._why_unusable(tapped)
         if rejection is None and record is not None and self._goes_on(tapped, record.state.step):
             if isinstance(tap, CollectiveRecorder) and tapped.awaited_kind is not None:
@@ -458,7 +464,7 @@ class DrillSource:
             assert record is not None
             self._overrun = None
             plan = DrillPlan(DrillScope.STEPS, segment_kinds=tuple(sorted(tapped.segment_kinds)))
-            self._start_packing(server, plan, first, record, tap.calls, tapped.values)
+            self._start_packing(server, plan, first, record, tap.calls, tapped.values, tapped.answers)
 
     def _goes_on(self, tapped: _TappedSteps, step: int) -> bool:
         """Return whether to tap another segment. The wait for a long one leaves half of each limit to that one."""
@@ -497,12 +503,13 @@ class DrillSource:
         last: CommitRecord,
         calls: Sequence[DrilledCollective] = (),
         values: Sequence[StepValues] = (),
+        answers: bytes | bytearray = b"",
     ) -> None:
         """Offer `SEGMENTS` from another thread. Records do not change, and a route may hold gigabytes."""
 
         def pack() -> None:
             try:
-                self._offer(server, case.SEGMENTS, self._pack(plan, first, last, calls, values))
+                self._offer(server, case.SEGMENTS, self._pack(plan, first, last, calls, values, answers))
             except Exception as error:
                 reason = f"its snapshots cannot be served: {error!r}"
                 self._offer(server, case.SEGMENTS, case.pack_refusal(first.state.step, reason))
@@ -518,9 +525,11 @@ class DrillSource:
         last: CommitRecord,
         calls: Sequence[DrilledCollective],
         values: Sequence[StepValues],
+        answers: bytes | bytearray,
     ) -> tuple[TransferManifest, list[memoryview]]:
         identity, step = self._session.identity, first.state.step
-        records = (first, CommitRecord(last.state, WarmupRoute()))  # only the first is restored
+        # Only the first is restored. The answers of the last are those on the way from the first.
+        records = (first, CommitRecord(last.state, WarmupRoute(answers=with_folders(bytes(answers)))))
         encoded = [RecordCodec(identity.token, identity.job, self._rank).encode(record) for record in records]
         size_bytes = sum(len(chunk.data) for chunks in encoded for chunk in chunks)
         if why := room.why_no_room(size_bytes, "a copy of its snapshots", "its node"):

@@ -12,6 +12,7 @@ from keepstep.transparent import notices, sandbox
 from keepstep.transparent.census import exemptions
 from keepstep.transparent.external.api import ExternalResource
 from keepstep.transparent.external.binding import WHY_LEFT_OUT, ResourceBinding, ResourceState
+from keepstep.transparent.sandbox.network import downloads
 
 _bindings: dict[type[ExternalResource], ResourceBinding] = {}
 _last = ResourceState(())
@@ -53,6 +54,7 @@ def integration_for(
 
 
 def _bind(resource: type[ExternalResource], module: ModuleType, patches: Patches) -> None:
+    downloads.ROLES.setdefault(resource.module, downloads.CallerRole.DECLARED)
     binding = ResourceBinding(resource(), patches)
     binding.install(module)
     _bindings[resource] = binding

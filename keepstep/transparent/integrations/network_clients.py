@@ -11,15 +11,15 @@ from typing import Any
 from keepstep.patching.declarations import Adapter, Integration
 from keepstep.patching.patches import Patches
 from keepstep.transparent import sandbox
-from keepstep.transparent.sandbox.network import downloads, guard
+from keepstep.transparent.sandbox.network import downloads, guard, http_client
 from keepstep.transparent.sandbox.network.downloads import CallerRole
 
 _ROLES = {
     CallerRole.HTTP_CLIENT: "aiohappyeyeballs aiohttp anyio._core._sockets httpcore httpcore2 urllib3",
     CallerRole.DOWNLOADER: """
         adlfs aiobotocore azure.storage.blob azure.storage.filedatalake botocore datasets.utils.file_utils fsspec gcsfs
-        google.cloud.storage huggingface_hub minio nltk.downloader oci.object_storage s3fs smart_open
-        streaming.base.storage tiktoken torch.hub torchvision.datasets transformers.image_utils transformers.utils.hub
+        google.cloud.storage huggingface_hub minio nltk.downloader oci.object_storage s3fs
+        streaming.base.storage tiktoken torch.hub torchvision.datasets transformers.utils.hub
     """,
     CallerRole.READ_ONLY: """
         aiobotocore.credentials azure.identity botocore.credentials botocore.utils.IMDSFetcher
@@ -30,6 +30,7 @@ _ROLES = {
         datasets.load.increase_load_count huggingface_hub.utils._telemetry
         transformers.safetensors_conversion.spawn_conversion
     """,
+    CallerRole.DECLARED: "trl.generation.vllm_client",
 }
 # The rest of a connection string may hold a password.
 _POSTGRES_HOST = re.compile(r"(?:\bhost=|^postgres(?:ql)?://(?:.*@)?)([\w.-]+)")
@@ -38,9 +39,10 @@ _POSTGRES_HOST = re.compile(r"(?:\bhost=|^postgres(?:ql)?://(?:.*@)?)([\w.-]+)")
 PeerOf = Callable[..., str | None]
 
 
-def _declare_roles() -> None:
+def _declare_clients() -> None:
     for role, names in _ROLES.items():
         downloads.register(role, *names.split())
+    http_client.install()
 
 
 def _grpc_peer(channel: object, target: str, *args: Any, **kwargs: Any) -> str:
@@ -95,7 +97,7 @@ INTEGRATIONS = (
         distributions=(),
         tested=(),
         purpose="Lets idle spares and drills read from model hubs and object stores.",
-        declare=_declare_roles,
+        declare=_declare_clients,
     ),
     Integration(
         name="gRPC",

@@ -1,5 +1,6 @@
 """A rank's journal of file operations: stored with its record in each segment, and replayed by its replacement.
 
+The same goes for the answers to its HTTP requests, which `sandbox/network/answers.py` collects.
 In a job with checkpoints, the operations also go into the rank's undo log, for a resume.
 """
 
@@ -33,10 +34,11 @@ from keepstep.transparent.journal.undo_log import JobPlace, LoggedChange, Logged
 from keepstep.transparent.journal.written_inputs import WrittenInputs
 from keepstep.transparent.problems import end_protection_after
 from keepstep.transparent.process import launch
-from keepstep.transparent.records import CommitRecord, RecordStore
+from keepstep.transparent.records import CommitRecord, JournalKind, RecordStore
 from keepstep.transparent.sandbox import checkpoints, memory_maps, paths
 from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.transparent.sandbox.inputs.service import process_inputs
+from keepstep.transparent.sandbox.network.answers import answer_log
 from keepstep.worker.process import stop_signal
 from keepstep.worker.process.heap import tracked_objects
 from keepstep.worker.process.inputs import input_recorder
@@ -86,6 +88,7 @@ class FileJournal:
         #: Whether `move_postponed_files` has anything to do.
         self.has_postponed_files = False
         self._undo_state = b""
+        self._is_saving = False
 
     def resume(self, record: CommitRecord) -> None:
         """Prepare to run the segment after `record`, which this worker has restored and stored."""
@@ -109,6 +112,7 @@ class FileJournal:
         for path in _written_maps(history.started_ns) if is_repeating else ():
             self._report(f"{path} is a writable memory map, so its updates since the last step happen again")
         output_tracker.inherit(record.outputs)
+        answer_log.resume(record.route.answers, record.answers, self._report, self._report_unverified)
         if record.journal:
             journal = SegmentJournal.decode(record.journal)
             replay = FileReplay(journal, self._report, self._report_marker)
@@ -122,6 +126,7 @@ class FileJournal:
         assert self._interceptor is not None
         self._advance_undo_log()
         self._interceptor.begin_segment(self._current_writer)
+        answer_log.begin_segment(self._save_answers)
 
     def end_segment(self) -> None:
         """Call at the commit point, before the barrier. The journal stays stored."""
@@ -168,6 +173,7 @@ class FileJournal:
         return log
 
     def _stop_journaling(self) -> None:
+        answer_log.end_segment()
         if (interceptor := self._interceptor) is None:
             self._end_setup()
             return
@@ -191,6 +197,7 @@ class FileJournal:
 
     def close(self) -> None:
         """Stop journaling for good."""
+        answer_log.stop()
         if self._interceptor is not None:
             self._stop_journaling()
             self._interceptor.uninstall()
@@ -254,18 +261,31 @@ class FileJournal:
         return self._writer
 
     def _save(self, pages: Sequence[bytes], durable: bool) -> None:
-        session = self._session
         if self._writer is not None and self._writer.full:
             self._on_full(TOO_MANY_OPERATIONS)
+        self._amend(JournalKind.FILES, pages, durable)
+
+    def _save_answers(self, pages: Sequence[bytes], durable: bool) -> None:
+        # The garbage collector may close a response in the middle of a save. The next one then has its answer.
+        if not self._is_saving:
+            self._amend(JournalKind.ANSWERS, pages, durable)
+
+    def _amend(self, kind: JournalKind, pages: Sequence[bytes], durable: bool) -> None:
+        session = self._session
         if self._is_donor():
             # Its migration's target has taken over in mid-segment, and must find all that this worker did.
             with session.lock:
                 session.lock.wait_for(lambda: not self._is_donor() or session.released)
-        try:
-            self._store.amend(pages, session.machine.step_count, durable=durable)
-        except OSError as error:
-            reason = f"its journal of file operations cannot be stored: {error}"
-            session.checks.failed(self._check, reason, session.machine.step_count)
+        with answer_log.lock:  # one thread may write a file while another gets an answer
+            self._is_saving = True
+            try:
+                self._store.amend(pages, session.machine.step_count, durable=durable, kind=kind)
+            except OSError as error:
+                contents = "file operations" if kind is JournalKind.FILES else "HTTP requests"
+                reason = f"its journal of {contents} cannot be stored: {error}"
+                session.checks.failed(self._check, reason, session.machine.step_count)
+            finally:
+                self._is_saving = False
 
     def _is_donor(self) -> bool:
         generation = self._session.machine.generation
@@ -279,6 +299,9 @@ class FileJournal:
             f"the replacement could see {path}, which the lost rank had written since its last step, "
             "and may have skipped code because of that"
         )
+        self._report_unverified(reason)
+
+    def _report_unverified(self, reason: str) -> None:
         report_assumed(self._session, (), unverified=reason)
 
     def _report_thread(self, path: str) -> None:

@@ -19,7 +19,7 @@ ANY_FILE = "*"  # in `History.missed`, for a directory in which the setup has mi
 # A history is stored as a JSON list of these fields. Release 0.2.0 stored only the required ones, and releases up to
 # 0.4.0 stored no inputs.
 _REQUIRED_FIELDS = ("started_ns", "first_commit_ns", "preceding", "directories", "host", "written", "pauses")
-_STORED_FIELDS = (*_REQUIRED_FIELDS, "found", "missed", "inputs")
+_STORED_FIELDS = (*_REQUIRED_FIELDS, "found", "missed", "inputs", "answers")
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +37,7 @@ class History:
         found: The `name_key` of files that its setup looked for and found.
         missed: The same for those that it did not find, unless it wrote them itself.
         inputs: The encoded `InputRecord`, with the version of each file that it has read.
+        answers: The first answers of its setup's requests. Only the agents' copy has them, and no checkpoint.
     """
 
     started_ns: int
@@ -49,9 +50,12 @@ class History:
     found: frozenset[int] = frozenset()
     missed: frozenset[int] = frozenset()
     inputs: str = ""
+    answers: str = ""
 
     def encode(self) -> bytes:
         values = [getattr(self, name) for name in _STORED_FIELDS]
+        if not self.answers:  # as in every record and checkpoint
+            values.pop()
         return json.dumps(
             values, separators=(",", ":"), default=sorted
         ).encode()  # a set becomes a sorted list
@@ -75,6 +79,7 @@ class History:
             found=frozenset(stored.get("found", ())),
             missed=frozenset(stored.get("missed", ())),
             inputs=stored.get("inputs", ""),
+            answers=stored.get("answers", ""),
         )
 
     def resumed(self, pauses: Iterable[tuple[int, int]]) -> History:

@@ -23,6 +23,7 @@ from keepstep.transparent.sandbox.inputs.differences import InputDifferences
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.libc.hooks import LibcHooks
 from keepstep.transparent.sandbox.memory_maps import PrivateMaps
+from keepstep.transparent.sandbox.network.answers import answer_log
 from keepstep.transparent.sandbox.places import Places
 from keepstep.transparent.sandbox.recorder import HistoryBuilder
 from keepstep.transparent.sandbox.view import FileObserver, View
@@ -208,13 +209,29 @@ def fetch_history(rank: int = 0) -> bool:
     return inputs.shared is not None
 
 
+def replay_answers(rank: int) -> None:
+    """Give the warm-up's requests the answers that `rank` got. Until it has that rank's record, the agents have them."""
+
+    def fetch_first_answers() -> str:
+        history = process_inputs().known.histories.fetch(rank)
+        return "" if history is None else history.answers
+
+    answer_log.begin_warm_up(fetch_first_answers)
+
+
 def input_differences(rank: int, held_files: bytes) -> InputDifferences:
     """End the supply of inputs, and name those that the warm-up has not got as its rank did.
 
     Args:
         held_files: That part of the record which is about to be restored.
     """
-    return process_inputs().end_warm_up(rank, held_files)
+    inputs = process_inputs()
+    files = inputs.end_warm_up(rank, held_files)
+    answers = answer_log.end_warm_up()
+    inputs.differences = files._replace(
+        reported=[*files.reported, *answers.inexact], unverified=[*files.unverified, *answers.unverified]
+    )
+    return inputs.differences
 
 
 def observe(observer: FileObserver | None) -> None:
@@ -321,6 +338,8 @@ def record_inputs() -> None:
     """In a rank that starts or resumes the job, record what the script reads. Call it before its first line."""
     started_ns = file_clock.start_time_ns() if _current is None else _current.view.hiding.history.started_ns
     process_inputs().start_recording(started_ns)
+    process_inputs().first_answers = answer_log.first_answers
+    answer_log.start_recording()
 
 
 def record_start() -> None:
@@ -334,6 +353,7 @@ def record_start() -> None:
 def stop_recording() -> None:
     """Remove the patches of `record_inputs` and `record_start`, in a rank that no spare will replace."""
     process_inputs().stop()
+    answer_log.stop()
     if _history_builder is not None:
         _history_builder.finish()
 

@@ -55,7 +55,10 @@ def _accept_device(reporter: Reporter, rank: int, slot: int, wanted: int) -> boo
 
 def _stop_before_contact(reporter: Reporter, contact: guard.ServiceContact) -> None:
     log(f"stopped before contacting {contact.peer}:\n{''.join(traceback.format_stack())}")
-    reporter.finish(DrillReport("uses_service", f"it uses the service at {contact.peer}"))
+    detail = f"it uses the service at {contact.peer}"
+    if contact.request:
+        detail += f", and a drill has no recorded answer to {contact.request}"
+    reporter.finish(DrillReport("uses_service", detail))
 
 
 def main() -> None:
@@ -73,6 +76,7 @@ def main() -> None:
     catalog.declare()
     sandbox.enter()
     sandbox.fetch_history(rank)
+    sandbox.replay_answers(rank)
     guard.install(
         functools.partial(_stop_before_contact, reporter), sandbox.scratch_directory(), is_drill=True
     )

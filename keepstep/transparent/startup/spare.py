@@ -111,6 +111,7 @@ class _Spare:
         if self._set_nvml_check:
             os.environ.pop(NVML_CHECK, None)
         sandbox.fetch_history(rank)
+        sandbox.replay_answers(rank)
         sandbox.wake(rank)
         return rank
 

@@ -1,7 +1,9 @@
 """Reads from a server and serves metrics. Usage: services.py URL METRICS_PORT [OPTION...]
 
 register, register-in-thread, register-by-curl: every process tells the server that it has started.
-work: rank 0 takes an item from the server in each step but the first.
+work: each rank takes its labels from a queue, and posts its loss.
+large: with that, rank 1 also takes an item that is too large to record.
+unrecorded: rank 0 takes an item in each step but the first, with a client whose answers are not recorded.
 sharded: use FSDP.
 long: train for 60 steps.
 """
@@ -11,11 +13,14 @@ import subprocess
 import sys
 import urllib.request
 
+import httpx
 import prometheus_client
 import requests
 import torch
 import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
+
+from tests.transparent.scripts.marks import mark
 
 url, port, *options = sys.argv[1:]
 if "register" in options:
@@ -47,9 +52,19 @@ optimizer = torch.optim.Adam(model.parameters())
 session = requests.Session()
 for step, batch in enumerate(torch.utils.data.DataLoader(Images(), num_workers=1)):
     label = len(session.get(f"{url}/files/{step}.txt").content)
-    if "work" in options and rank == 0 and step > 0:
-        response = session.get(f"{url}/next")
+    if "work" in options:
+        response = session.get(f"{url}/{rank}/next.npy")
+        label += int(response.text)
+        if "large" in options and rank == 1 and step > 0:
+            label += int(session.post(f"{url}/large").text)
+        mark("taken")
+    if "unrecorded" in options and rank == 0 and step > 0:
+        httpx.get(f"{url}/next.npy")
     for _ in range(6):  # with FSDP, enough collectives that the log is trimmed
-        (model(batch) - label).square().mean().backward()
+        loss = (model(batch) - label).square().mean()
+        loss.backward()
+    if "work" in options:
+        session.post(f"{url}/{rank}/metrics", json={"loss": loss.item()})
+        mark("posted")
     optimizer.step()
     optimizer.zero_grad()

@@ -5,12 +5,21 @@ from __future__ import annotations
 import dataclasses
 import random
 from collections import Counter
+from unittest import mock
 
 import pytest
 
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.process.clocks import ClockReading
-from keepstep.transparent.records import CommitRecord, CommitState, RecordCodec, WarmupRoute, Waypoint
+from keepstep.transparent.records import (
+    CommitRecord,
+    CommitState,
+    JournalKind,
+    RecordCodec,
+    RecordStore,
+    WarmupRoute,
+    Waypoint,
+)
 
 LARGE = random.Random(0).randbytes(2_500_000)
 
@@ -21,6 +30,7 @@ def make_record(changing=b"step 7"):
     state = dataclasses.replace(state, clocks=ClockReading(1, 2, 3, 4))
     route = WarmupRoute(
         setup_results=b"setup",
+        answers=b"answers",
         files=b"files",
         waypoints=(Waypoint(start=first, results=b"results", leads_to="b/1"),),
         sites=("a/0", "b/1"),
@@ -37,6 +47,22 @@ def test_record_survives_encoding_and_stores_a_shared_page_once():
     data = encode(make_record())
     assert RecordCodec("secret", "job", 1).decode(data) == make_record()
     assert len(data) < len(LARGE) + 72_000
+
+
+def test_a_replacements_journals_survive_each_others_amendments():
+    codec = RecordCodec("secret", "job", 1)
+    store = RecordStore(mock.Mock(), codec)
+    with mock.patch.object(store, "_write") as write:
+        store.store(dataclasses.replace(make_record(), journal=(b"a", b"b"), answers=(b"1",)), 8, "lineage")
+        store.mark_committed()
+        store.amend([b"c"], 8, durable=False, kind=JournalKind.FILES)
+        store.amend([b"1", b"2"], 8, durable=False, kind=JournalKind.ANSWERS)
+    records = [codec.decode(b"".join(chunk.data for chunk in call.args[2])) for call in write.call_args_list]
+    assert [(record.journal, record.answers) for record in records] == [
+        ((b"a", b"b"), (b"1",)),
+        ((b"c",), (b"1",)),
+        ((b"c",), (b"1", b"2")),
+    ]
 
 
 def test_only_the_first_chunk_changes_with_a_small_page():

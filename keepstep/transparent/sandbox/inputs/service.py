@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import os
+from collections.abc import Callable
 
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.inputs import credentials, differences
@@ -26,6 +27,7 @@ class ProcessInputs:
     Attributes:
         supply: Set while the process warms up.
         differences: The result of `end_warm_up`.
+        first_answers: Returns the `answers` of the history that a rank gives its agent.
     """
 
     def __init__(self) -> None:
@@ -34,6 +36,7 @@ class ProcessInputs:
         self.reads = InputReads(self.known, is_warming_up=lambda: self.supply is not None)
         self.imports = ModuleImports(self.known, self.reads, get_supply=lambda: self.supply)
         self.differences = InputDifferences()
+        self.first_answers: Callable[[], str] = str
         credentials.digest_key()  # before the script can change the environment
         storage_errors.find_lost_directory = functools.partial(differences.lost_directory, self.known)
 

@@ -223,7 +223,8 @@ class RankInputs:
         """Give the agent the first version of the record. The other ranks rely on exactly that one of rank 0."""
         if self._inputs.known.is_published or self._history is None:
             return
-        history = dataclasses.replace(self._history, inputs=self._inputs.known.own.encode())
+        inputs = self._inputs.known.own.encode()
+        history = dataclasses.replace(self._history, inputs=inputs, answers=self._inputs.first_answers())
         data = self._inputs.known.histories.signed(self._rank, history.encode())
         self._send(ReplayLogStored(worker=self._worker, rank=self._rank, data=data))
         self._inputs.known.is_published = True

@@ -1,6 +1,6 @@
-"""Keeps idle spares and drills from the services that a script uses.
+"""Keeps spares, drills and repeated steps from taking anything from the services that a script uses.
 
-Start with `guard`. Must not import torch.
+Start with `guard`, and then read `answers`. Must not import torch.
 
-Tests: `tests/unit/transparent/sandbox/test_network.py` and `tests/transparent/test_services.py`.
+Tests: `test_network.py` and `test_answers.py` in `tests/unit/transparent/sandbox/`, and `tests/transparent/test_services.py`.
 """

@@ -1,7 +1,7 @@
 """Tells a download, which a drill may repeat, from a request that may change a service.
 
-The method of an HTTP request does not tell, because a GET may take an item from a work queue. So it also matters which
-library sends the request, or else whether the request names a file.
+Neither the method nor the path tells, because `GET /next.npy` may take an item from a work queue. So a GET counts
+only if the protocol of its library or server makes it a read, or if the job has got only files from that folder.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ import traceback
 from collections.abc import Sequence
 
 from keepstep.system.code_origin import CodeOrigin, origin_of
+from keepstep.transparent.sandbox.network import file_folders
+from keepstep.transparent.sandbox.network.http_request import HttpRequest
 
 
 class CallerRole(enum.Enum):
@@ -25,28 +27,34 @@ class CallerRole(enum.Enum):
     EVENT_LOOP = enum.auto()
     #: Its connections have no effect until they carry a request.
     HTTP_CLIENT = enum.auto()
-    #: Its GET requests only read.
+    #: Its GET requests only read: it speaks a store's protocol, or itself caches or repeats them.
     DOWNLOADER = enum.auto()
     #: All its requests only read, like those for a listing or an access token.
     READ_ONLY = enum.auto()
     #: The script does not notice if its requests fail, as with telemetry.
     OPTIONAL = enum.auto()
+    #: It belongs to an external resource, whose declaration says what a replacement repeats.
+    DECLARED = enum.auto()
 
 
 #: By the dotted name of a package, module, class or function.
 ROLES = {
     "asyncio": CallerRole.EVENT_LOOP,
     "http.client": CallerRole.HTTP_CLIENT,
-    "urllib.request.urlretrieve": CallerRole.DOWNLOADER,
 }
 _OWN_PACKAGES = ("keepstep.wire.", "keepstep.worker.")
 
-_REQUEST_LINE = re.compile(rb"([A-Z]+) (\S+) HTTP/1\.[01]\r\n")
-# JSON and XML are absent, because many APIs have paths that end so.
-_FILE_URL = re.compile(
-    r"(\w+://[^/]+)?/[^?]*\.(arrow|bin|bz2|ckpt|csv|flac|gguf|gz|h5|hdf5|jpe?g|jsonl|mds|model|mp[34]|np[yz]|onnx"
-    r"|parquet|pkl|png|pth?|safetensors|tar|tfrecords?|tgz|tiff?|tsv|txt|wav|webp|xz|zip|zstd?)(\?.*)?",
-    re.IGNORECASE,
+# The addresses at which object stores and hubs serve nothing but stored files.
+_STORE_URL = re.compile(
+    r"""(https?://)?
+    ( ([\w-]+\.)* ( s3([.-](dualstack\.)?[a-z]{2}(-[a-z]+)+-\d)?\.amazonaws\.com | storage\.googleapis\.com
+                  | blob\.core\.windows\.net | r2\.cloudflarestorage\.com | xethub\.hf\.co ) /
+    | cdn-lfs[\w-]*\.(hf|huggingface)\.co/
+    | huggingface\.co/([^/?]+/){1,3}(resolve|resolve-cache)/
+    | github\.com/[^/?]+/[^/?]+/releases/download/
+    | (raw|objects|release-assets)\.githubusercontent\.com/
+    )""",
+    re.VERBOSE,
 )
 
 _UPLOAD_OPTIONS = {
@@ -86,17 +94,18 @@ def caller_roles() -> set[CallerRole]:
     return roles
 
 
-def is_download_request(data: bytes, roles: set[CallerRole]) -> bool:
-    """Return whether `data`, which code with these roles sends, starts an HTTP request that only reads."""
-    line = _REQUEST_LINE.match(data)
-    if line is None:
-        return False
-    method, target = line.groups()
-    if method == b"CONNECT":  # to a proxy; the requests in the tunnel are checked by themselves
+def reads_from_store(request: HttpRequest) -> bool:
+    """Return whether the protocol of the request's server makes it a download."""
+    return request.is_read and _STORE_URL.match(request.server + request.target) is not None
+
+
+def is_download_request(request: HttpRequest, roles: set[CallerRole]) -> bool:
+    """Return whether a request, which code with these roles sends, is known to be repeatable."""
+    if request.method == "CONNECT":  # to a proxy; the requests in the tunnel are checked by themselves
         return True
-    if method not in (b"GET", b"HEAD"):
-        return False
-    return CallerRole.DOWNLOADER in roles or _FILE_URL.fullmatch(target.decode("latin-1")) is not None
+    if request.is_read and CallerRole.DOWNLOADER in roles:
+        return True
+    return reads_from_store(request) or file_folders.serves_files(request)
 
 
 def is_download_command(words: Sequence[str]) -> bool:
@@ -108,7 +117,7 @@ def is_download_command(words: Sequence[str]) -> bool:
     if program in _UPLOAD_OPTIONS:
         urls = [word for word in arguments if "://" in word]
         uploads = any(map(_UPLOAD_OPTIONS[program].match, arguments))
-        return bool(urls) and all(map(_FILE_URL.fullmatch, urls)) and not uploads
+        return bool(urls) and all(map(_STORE_URL.match, urls)) and not uploads
     text = " ".join([program, *(word for word in arguments if word == "-" or not word.startswith("-"))])
     return bool(_DOWNLOAD_COMMAND.match(text) or _STORE_COMMAND.match(text))
 

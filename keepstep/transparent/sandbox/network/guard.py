@@ -22,6 +22,7 @@ from keepstep.errors import KeepstepError
 from keepstep.patching.patches import Patches
 from keepstep.transparent.sandbox.network import downloads
 from keepstep.transparent.sandbox.network.downloads import CallerRole
+from keepstep.transparent.sandbox.network.http_request import HttpRequest
 from keepstep.transparent.sandbox.network.peers import ScriptListeners, SocketAddress, socket_inode
 from keepstep.transparent.sandbox.originals import posix
 
@@ -40,10 +41,12 @@ class ServiceContact:
     Attributes:
         can_wait: Whether the handler may block for any time. It may not if the contact is another process's, if an
             event loop's timeouts are running, or if the connection is open and so occupies the server.
+        request: The name of the HTTP request that it is about to send, if it has got that far.
     """
 
     peer: str
     can_wait: bool
+    request: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,9 +147,10 @@ class _Guard:
     def _encrypt(self, original: Any, tls: Any, data: Any) -> Any:
         """Check what an event loop sends over TLS. Its socket, which is not known here, sees only the records."""
         roles = downloads.caller_roles()
-        if not tls.server_side and not _only_reads(_start_of(data), roles):
+        start = _start_of(data)
+        if not tls.server_side and not _only_reads(start, roles):
             _fail_if_optional(roles)
-            self.report(tls.server_hostname or "a TLS server", can_wait=False)
+            self.report(tls.server_hostname or "a TLS server", can_wait=False, request=_name_of(start))
         return original(tls, data)
 
     def _check_destination(self, sock: socket.socket, address: Any) -> None:
@@ -162,30 +166,35 @@ class _Guard:
         is_stream = sock.type != socket.SOCK_DGRAM
         if is_stream and (_TLS_RECORD.match(start) or _only_reads(start, roles)):
             return
-        self._check(
-            connection.peer, roles, is_connected=is_stream, name=getattr(sock, "server_hostname", None)
-        )
+        name = getattr(sock, "server_hostname", None)
+        self._check(connection.peer, roles, is_connected=is_stream, name=name, request=_name_of(start))
         self._connections.pop(sock.fileno(), None)  # it is no service
 
     def _check(
-        self, peer: SocketAddress, roles: set[CallerRole], *, is_connected: bool, name: str | None = None
+        self,
+        peer: SocketAddress,
+        roles: set[CallerRole],
+        *,
+        is_connected: bool,
+        name: str | None = None,
+        request: str = "",
     ) -> None:
         if roles & _UNCHECKED or not self.owner.listeners.is_service(peer):
             return
         _fail_if_optional(roles)
         text = str(peer) if name in (None, peer.host) else f"{name} ({peer})"
-        self.report(text, can_wait=not is_connected and CallerRole.EVENT_LOOP not in roles)
+        self.report(text, can_wait=not is_connected and CallerRole.EVENT_LOOP not in roles, request=request)
 
-    def report(self, peer: str, *, can_wait: bool) -> None:
+    def report(self, peer: str, *, can_wait: bool, request: str = "") -> None:
         """Return when the contact may take place."""
         if not self.patches.active:
             return
         if self._on_contact is not None and os.getpid() == self.owner.pid:
-            self._on_contact(ServiceContact(peer, can_wait))
+            self._on_contact(ServiceContact(peer, can_wait, request))
             return
         with contextlib.suppress(OSError):  # the owner has exited, or has lifted the guard
             pipe = posix.open(self.owner.pipe_path, os.O_WRONLY | os.O_NONBLOCK)
-            os.write(pipe, os.fsencode(peer)[: _MAX_PEER_BYTES - 1] + b"\n")
+            os.write(pipe, os.fsencode(f"{peer}\t{request}")[: _MAX_PEER_BYTES - 1] + b"\n")
             os.close(pipe)
         # The owner ends its children with itself. Until then, the script must not see this one fail.
         deadline_s = time.monotonic() + _CHILD_WAIT_S
@@ -196,8 +205,9 @@ class _Guard:
 
     def await_child_report(self, reader: int) -> None:
         """Pass on the first contact of a child process. An empty line says that the guard was lifted."""
-        if peer := os.read(reader, _MAX_PEER_BYTES).partition(b"\n")[0]:
-            self.report(os.fsdecode(peer), can_wait=False)
+        if line := os.read(reader, _MAX_PEER_BYTES).partition(b"\n")[0]:
+            peer, _, request = os.fsdecode(line).partition("\t")
+            self.report(peer, can_wait=False, request=request)
 
 
 def _start_of(data: Any) -> bytes:
@@ -207,7 +217,14 @@ def _start_of(data: Any) -> bytes:
 def _only_reads(data: bytes, roles: set[CallerRole]) -> bool:
     if CallerRole.OPTIONAL in roles:
         return False
-    return not data or bool(roles & _UNCHECKED) or downloads.is_download_request(data, roles)
+    if not data or roles & _UNCHECKED:
+        return True
+    request = HttpRequest.parse(data)
+    return request is not None and downloads.is_download_request(request, roles)
+
+
+def _name_of(data: bytes) -> str:
+    return str(HttpRequest.parse(data) or "")
 
 
 def _fail_if_optional(roles: set[CallerRole]) -> None:

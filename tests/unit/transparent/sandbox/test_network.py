@@ -26,7 +26,7 @@ URL = os.environ["URL"]
 ADDRESS = ("127.0.0.1", int(URL.rpartition(":")[2]))
 
 def stop(contact):
-    print(f"STOPPED {contact.peer} can_wait={contact.can_wait}", file=sys.stderr, flush=True)
+    print(f"STOPPED {contact.peer} can_wait={contact.can_wait} request={contact.request}", file=sys.stderr, flush=True)
     os.killpg(os.getpid(), 9)
 
 if os.fork():  # like a drill, the guarded process is killed with its children
@@ -45,6 +45,8 @@ child.join()
 """
 CONTACTS = {
     "get": "urllib.request.urlopen(URL + '/next')",
+    "named-like-a-file": "urllib.request.urlretrieve(URL + '/next.npy', 'x')",
+    "curl-for-a-file": "os.system(f'curl -sf {URL}/next.npy')",
     "put-file": "import requests; requests.put(URL + '/model.pt', b'1')",
     "tcp": "socket.create_connection(ADDRESS)",
     "udp": "socket.socket(type=socket.SOCK_DGRAM).sendto(b'1', ADDRESS)",
@@ -86,10 +88,17 @@ def test_the_child_of_an_ordinary_users_drill_reports_its_contact(site, service)
 
 
 @pytest.mark.slow
-def test_a_program_may_download_but_not_post(site, service):
-    code = "os.system(f'curl -sf {URL}/a.tar || true'); subprocess.run(['curl', '-sd', '1', URL + '/a.tar'])"
+def test_a_program_may_not_post(site, service):
+    code = "subprocess.run(['curl', '-sd', '1', URL + '/a.tar'])"
     assert f"STOPPED {service.address}" in run_guarded(site, service, code)
-    assert service.requests == ["GET /a.tar"]
+    assert not service.requests
+
+
+@pytest.mark.slow
+@one_mechanism
+def test_a_drill_names_the_request_of_its_child(site, service):
+    output = run_guarded(site, service, IN_CHILD.format("fork", f"/hooks/{'a1' * 12}/next?key=secret"))
+    assert f"request=GET {service.address}/hooks/.../next\n" in output
 
 
 @pytest.mark.slow
@@ -136,7 +145,13 @@ def test_a_drill_reads_files_and_reaches_its_own_listeners(site, service):
         own = socket.create_server("\\0" + URL, family=socket.AF_UNIX)
         socket.socket(socket.AF_UNIX).connect("\\0" + URL)
     """
-    output = run_guarded(site, service, IN_CHILD.format("spawn", "/cat.jpg?size=2") + textwrap.dedent(code))
+    evidence = """
+        from keepstep.transparent.sandbox.network import file_folders, http_request
+        request = http_request.HttpRequest("GET", URL.partition("//")[2], "/dog.jpg")
+        file_folders.note(request, 200, {"etag": "1"})
+    """
+    code = textwrap.dedent(evidence) + IN_CHILD.format("spawn", "/cat.jpg?size=2") + textwrap.dedent(code)
+    output = run_guarded(site, service, code)
     assert "STOPPED" not in output
     assert service.requests == ["GET /cat.jpg?size=2"]
 
@@ -242,7 +257,12 @@ def test_a_native_listener_whose_port_is_taken_does_not_count_as_a_crash():
 @pytest.mark.parametrize(
     ("script", "expected"),
     [
-        ("wget -q https://host/a.zip && unzip a.zip", True),
+        ("wget -q https://bucket.s3.eu-west-1.amazonaws.com/a.zip && unzip a.zip", True),
+        ("curl -sL https://huggingface.co/datasets/a/b/resolve/main/0.tar || true", True),
+        ("curl https://storage.googleapis.com/bucket/a", True),
+        ("wget -q https://host/a.zip && unzip a.zip", False),
+        ("curl https://sqs.eu-west-1.amazonaws.com/1/queue?Action=ReceiveMessage", False),
+        ("curl https://storage.googleapis.com.example/a.tar", False),
         ("aws s3 cp s3://bucket/a.tar - | tar x", True),
         ("git clone --depth 1 https://host/a", True),
         ("aws s3 cp - s3://bucket/a.tar", False),
@@ -250,10 +270,10 @@ def test_a_native_listener_whose_port_is_taken_does_not_count_as_a_crash():
         ("gsutil cp gs://bucket/a gs://bucket/b", False),
         ("curl https://host.zip", False),
         ("curl https://host/next?after=a.tar", False),
-        ("curl -T a.tar https://host/a.tar", False),
-        ("curl https://host/a.tar\n./notify", False),
-        ('curl https://host/a.tar -o "$(./notify)"', False),
-        ("curl 'https://host/a.tar", False),
+        ("curl -T a.tar https://s3.amazonaws.com/b/a.tar", False),
+        ("curl https://s3.amazonaws.com/b/a.tar\n./notify", False),
+        ('curl https://s3.amazonaws.com/b/a.tar -o "$(./notify)"', False),
+        ("curl 'https://s3.amazonaws.com/b/a.tar", False),
     ],
 )
 def test_only_plain_download_commands_run_unwatched(script, expected):

@@ -306,6 +306,7 @@ def make_drill(session, parts, stand_in, monkeypatch):
     monkeypatch.setattr(runner, "background", mock.MagicMock())
     parts.Identity.from_environment.return_value = session.identity
     parts.download.return_value.first = record_at(7)
+    parts.download.return_value.last = record_at(9)
     parts.reporter.finish.side_effect = finish
     return lambda purpose="": runner.DrillRunner("gloo", 1, "", parts.reporter, purpose)
 
