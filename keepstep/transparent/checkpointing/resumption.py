@@ -38,6 +38,7 @@ from keepstep.transparent.records import CommitRecord
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
+from keepstep.transparent.sandbox.network.answers import answer_log
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import decode, is_user_module
 from keepstep.transparent.snapshot.images.image import without_data
@@ -279,8 +280,11 @@ class Resumption(StateSource):
         first_heaps = self.record.route.first_heaps or ({} if changes else self._first_heaps)
         history = History.decode(self.record.route.files)
         history = dataclasses.replace(history, directories=(*history.directories, *self._new_directories))
+        answer_log.end_segment()
+        answer_log.extend_route()
         route = dataclasses.replace(
             self.record.route,
+            answers=answer_log.route,
             inputs=inputs,
             # Rank 0 hereby gives its history to the agents. Spares need it, and start once all ranks have loaded.
             files=self._inputs.completed(history.encode()),

@@ -36,6 +36,7 @@ from keepstep.transparent.loaders.copies import keeper
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.process import launch
 from keepstep.transparent.records import CommitRecord
+from keepstep.transparent.sandbox.network.answers import answer_log
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.takeover.warmup import Restored, WarmUp
 
@@ -99,6 +100,7 @@ class Takeover:
         self._source = source
         self._mirror: MirrorSource | None = None  # in the phase UPDATE
         script.collectives.load_results(source.record.route.setup_results)
+        answer_log.load_route(source.record.route.answers)
 
     def before_update(self, point: CommitPoint) -> Restored | None:
         """Continue the warm-up, or end it. Returns None if the script must apply its update as usual."""

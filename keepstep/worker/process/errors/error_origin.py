@@ -30,6 +30,7 @@ _FORWARDING_MODULES = frozenset(
         "graph_issuer",
         "dispatcher",
         "completion",
+        "http_client",
     }
 )
 _FORWARDING_FUNCTIONS = frozenset({"exit_join", "finish", "_promoted"})
