@@ -9,6 +9,7 @@ from collections import Counter
 import pytest
 
 from keepstep.client.job import status_of
+from keepstep.exit_codes import EXIT_RECOVERY_FAILED
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.transparent.collectives.operations.log import SHARD_LIMIT_VARIABLE
 from keepstep.transparent.sandbox.network.exchanges import MAX_ANSWER_BYTES
@@ -88,12 +89,13 @@ def test_replacements_get_the_answers_that_their_ranks_got(tmp_path, service, po
     assert take_writes(service) == expected
 
 
-def test_a_recovery_reports_an_answer_that_was_too_large(tmp_path, service, port):
+def test_a_recovery_fails_without_an_answer_that_was_too_large(tmp_path, service, port):
     service.add_queue("/large", padding_bytes=MAX_ANSWER_BYTES)
     job = JobDescription("services.py", [service.url, str(port), "work", "large"], options=NO_DRILLS)
     outcome = run_protected(tmp_path, job, [Kill(3, at="taken")])
 
     assert f"POST {service.address}/large got another answer" in outcome.console, outcome.describe()
+    assert outcome.exit_code == EXIT_RECOVERY_FAILED, outcome.describe()
 
 
 def test_a_resumed_rank_records_its_own_answers(tmp_path, service, port):

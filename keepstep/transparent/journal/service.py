@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import Any
 
+from keepstep.core.causes import RecoveryFault
 from keepstep.transparent import sandbox
 from keepstep.transparent.journal import interception
 from keepstep.transparent.journal.operations import (
@@ -112,7 +113,9 @@ class FileJournal:
         for path in _written_maps(history.started_ns) if is_repeating else ():
             self._report(f"{path} is a writable memory map, so its updates since the last step happen again")
         output_tracker.inherit(record.outputs)
-        answer_log.resume(record.route.answers, record.answers, self._report, self._report_unverified)
+        answer_log.resume(
+            record.route.answers, record.answers, self._report_other_answer, self._report_unverified
+        )
         if record.journal:
             journal = SegmentJournal.decode(record.journal)
             replay = FileReplay(journal, self._report, self._report_marker)
@@ -293,6 +296,10 @@ class FileJournal:
 
     def _report(self, reason: str) -> None:
         report_inexact(self._session, reason)
+
+    def _report_other_answer(self, reason: str) -> None:
+        """Any thread. The service has moved on, so no restart would get the lost rank's answer either."""
+        self._session.inexact.mark_wrong(reason, RecoveryFault.HIDDEN_STATE)
 
     def _report_marker(self, path: str) -> None:
         reason = (

@@ -345,7 +345,7 @@ def _record_service(state: JobState, event: DrillFinished, detail: str) -> None:
     _doubt_open_incident(state)
     state.log(
         f"{text}. Failures are recovered, but recoveries are unverified. A recovery or a migration of this rank "
-        "repeats the requests of its setup and first step",
+        "may repeat the requests of its setup and first step",
         "warning",
     )
 

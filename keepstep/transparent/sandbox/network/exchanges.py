@@ -212,7 +212,9 @@ class AnswerReplay:
     def _judge_unknown(self, sent: HttpExchange) -> None:
         unused = [old for position, old in enumerate(self.recorded) if position not in self._used]
         if any(old.state is AnswerState.OVERFLOW for old in unused):
-            self._reports.inexact(f"{sent.name} was sent again, because the rank had more than {LIMITS_TEXT}")
+            self._reports.unverified(
+                f"{sent.name} was sent again, because the rank had more than {LIMITS_TEXT}"
+            )
         elif self.purpose is ReplayPurpose.WARM_UP:
             self._reports.unverified(f"the warm-up has sent {sent.name}, for which no answer was recorded")
         elif skipped := [old for old in unused if old.server == sent.server and not old.is_download]:
