@@ -45,6 +45,7 @@ from keepstep.agent.watchdog.suspects import SuspectReporter
 from keepstep.agent.worker_service import WorkerService
 from keepstep.agent.workers import cleanup, procfs, stale_locks
 from keepstep.agent.workers.backfill import BackfillRunner
+from keepstep.agent.workers.kept_inputs import KeptInputs
 from keepstep.agent.workers.limits import open_files_warning
 from keepstep.agent.workers.log_files import log_path
 from keepstep.agent.workers.log_storage import LogStorage
@@ -151,6 +152,10 @@ class Agent:
         )
         self._follower = RaftFollower(config, self._controller.outage_s, self._follow_controller)
         self._follower.serve(self.rpc_handlers, self._peers)
+        self._kept_inputs = KeptInputs(
+            lambda: self._dirs.segments,
+            lambda number: any(worker.number == number for worker in self._workers.living()),
+        )
         self._worker_service = WorkerService(
             config.advertise,
             self._workers,
@@ -158,6 +163,7 @@ class Agent:
             self._peers,
             send=self._report,
             on_hello=self._on_hello,
+            keep_inputs=self._kept_inputs.request,
             workers_outlive_agent=not config.embedded,
         )
         self._adoption = Adoption(config, self._workers, self._announcements, self._peers)
@@ -236,6 +242,7 @@ class Agent:
                 ).run(),
                 self._sampler.run(),
                 self._files.run(socket),
+                self._kept_inputs.run(),
                 self._poll_logs(),
                 self._diagnostics.log_indexer.run(),
                 watch_health(self._config.health, self._health_filter.submit),

@@ -28,6 +28,7 @@ from keepstep.wire.messages import (
     Fetch,
     Fetched,
     Hello,
+    InputsHeld,
     JobSpec,
     PrestartSuccessor,
     ReplayLogStored,
@@ -35,7 +36,7 @@ from keepstep.wire.messages import (
 )
 
 # Messages about a rank's state, which only the rank's worker may send.
-_RANK_STATE_MESSAGES = (FingerprintTaken, ReplayLogStored, StateDescribed)
+_RANK_STATE_MESSAGES = (FingerprintTaken, InputsHeld, ReplayLogStored, StateDescribed)
 
 
 class WorkerService:
@@ -50,6 +51,7 @@ class WorkerService:
         *,
         send: Callable[[Event], None],
         on_hello: Callable[[int], None],
+        keep_inputs: Callable[[InputsHeld], None],
         workers_outlive_agent: bool = False,
     ) -> None:
         self.spec: JobSpec | None = None
@@ -59,6 +61,7 @@ class WorkerService:
         self._peers = peers
         self._send = send
         self._on_hello = on_hello
+        self._keep_inputs = keep_inputs
         self._workers_outlive_agent = workers_outlive_agent
 
     async def wait_for_start(self, worker: int) -> None:
@@ -128,6 +131,10 @@ class WorkerService:
                 # Else it is a late message from a fenced worker.
                 if self._announcements.may_report_for(link.worker, message.rank):
                     self._peers.replay_logs.keep(message.rank, message.data, whole=message.whole)
+            case InputsHeld():
+                # A fenced worker's late message must not release the files of its replacement.
+                if self._announcements.why_fenced(link.worker) is None:
+                    self._keep_inputs(message)
             case ExitReason():
                 self._send(message)
                 link.send(ExitReasonReceived())  # otherwise the exit could be reported before its reason

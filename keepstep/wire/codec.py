@@ -37,6 +37,7 @@ _OS_TEXT_FIELDS: dict[type, dict[str, Any]] = {
         "working_dir": _OsText,
         "env": Mapping[str, _OsText],
     },
+    messages.HeldInput: {"location": _OsText},
     CheckpointSpec: {"directory": _OsText},
 }
 

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from keepstep.core.launch import Launch
@@ -84,6 +84,33 @@ class PrestartSuccessor:
 
     worker: int
     memory_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class HeldInput:
+    """A version of a data file, and a path at which the agent can open it."""
+
+    size_bytes: int
+    modified_ns: int
+    inode: int
+    location: str
+
+
+@message("InputsHeld")
+class InputsHeld:
+    """Worker to agent: keep these files open for the rank's replacement, in place of those of its last message.
+
+    A rank in transparent mode sends it when the files change, and again in each round of its checks.
+    """
+
+    worker: int
+    rank: int
+    files: tuple[HeldInput, ...]
+
+
+def kept_input_name(size_bytes: int, modified_ns: int, inode: int) -> str:
+    """Return the name of the link to a `HeldInput` in the node's segment directory."""
+    return f"input-{inode}-{size_bytes}-{modified_ns}"
 
 
 @message("JournalKept")

@@ -86,6 +86,7 @@ NOT_DRILLED_HERE = {
     "lightning_sharded.py": "drilled in test_libraries.py",
     "long_log.py": "drilled in test_long_logs.py",
     "llama_plan.py": "drilled in test_tensor_parallel.py",
+    "held_data.py": "drilled in test_long_runs.py",
     "long_run.py": "drilled in test_long_runs.py",
     "long_segments.py": "drilled in test_long_segments.py",
     "loses_protection.py": "unprotected on purpose",

@@ -165,9 +165,37 @@ def test_status_names_a_change_before_any_failure(tmp_path, name, data, text):
     assert text in incident["inexact_reason"]
 
 
-def test_incident_names_a_file_that_was_mapped_and_replaced_just_before_it(tmp_path):
-    outcome = run_protected(tmp_path, JOB, [replace_files(5, {"later.bin": INPUTS["tokens.bin"]}), Kill(6)])
-    assert "the file later.bin has changed" in outcome.incidents[0]["inexact_reason"], outcome.describe()
+def test_replacement_gets_a_file_that_was_mapped_and_replaced_just_before_the_failure(tmp_path):
+    check(tmp_path, JOB, [replace_files(5, {"later.bin": INPUTS["tokens.bin"]}), Kill(6)])
+
+
+HELD = {
+    f"{name}.bin": random.Random(name).randbytes(2 << 20)
+    for name in ("tokens", "weights", "labels-0", "labels-1", "shard", "noise")
+}
+HOLDING = JobDescription("held_data.py", ["40"], preload=("numpy",), inputs=HELD, ignored=tuple(HELD))
+
+
+@pytest.mark.parametrize("change", ["replaced", "removed"])
+def test_replacements_and_drills_read_the_files_that_the_rank_holds(tmp_path, change):
+    def remove(run_dir):
+        for name in HELD:
+            (run_dir.parent / "outputs" / name).unlink()
+
+    changing = Call(6, remove, pace_s=WAIT_S)
+    if change == "replaced":
+        changing = replace_files(6, dict.fromkeys(HELD, INPUTS["later.bin"]))
+    outcome = check(tmp_path, HOLDING, [changing, Kill(8), Drills(), Kill(14)])
+    assert outcome.incidents[1]["bit_exact"], outcome.describe()
+
+
+def test_status_names_a_held_file_that_loader_workers_open_again(tmp_path):
+    plan = [
+        replace_files(5, {"tokens.bin": INPUTS["later.bin"]}),
+        until_status_names(6, "tokens.bin has changed"),
+    ]
+    outcome = run_protected(tmp_path, replace(HOLDING, arguments=["40", "reopen"]), plan)
+    assert outcome.exit_code == 0 and not outcome.pending, outcome.describe()
 
 
 def test_spare_names_a_library_that_differs_only_on_its_node(tmp_path):

@@ -34,7 +34,7 @@ class InputFacts(NamedTuple):
     """The observations about one input.
 
     Attributes:
-        can_supply: The rank's version is stored, and the process has not already read another.
+        can_supply: The rank's version is stored, or the agent keeps it, and the process has not already read another.
         is_held: The rank had the file open or mapped, so it may read more of it at any step.
         is_large: It exceeds the size of the files that are stored.
         is_written_by_job: The rank's version is newer than the job.
@@ -98,6 +98,10 @@ def decide_input(facts: InputFacts, guesses: InputGuesses) -> InputDecision:
     # That does not cover what the script reads later from a file that it holds.
     if guesses.has_newer_checkpoint and not (guesses.decides_position and facts.can_supply):
         return InputDecision(InputOutcome.SUBSTITUTE, "a newer checkpoint stands in for it", facts.is_held)
+
+    # The rank goes on reading the version that it holds. An old credential would be of no use to a setup.
+    if facts.is_held and facts.can_supply and not guesses.is_volatile:
+        return InputDecision(InputOutcome.SUPPLY)
 
     # A stored marker or index must not appear without the files that were made with it.
     if facts.change is FileChange.MISSING:

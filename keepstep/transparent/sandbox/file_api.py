@@ -18,6 +18,7 @@ from typing import Any
 
 from keepstep.patching.patches import Handler, Patches
 from keepstep.transparent.sandbox import paths
+from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.shadow import ShadowEntry
 from keepstep.transparent.sandbox.view import View
 from keepstep.worker.process.inputs.setup_recorder import WRITE_FLAGS
@@ -117,7 +118,11 @@ class FileApi:
 
     def _status(self, original: Any, path: Any, *args: Any, follow: bool = True, **options: Any) -> Any:
         follow = follow and options.get("follow_symlinks", True)
-        location = self._view.for_status(self._look_up(path, options, follow), follow=follow)
+        entry = self._look_up(path, options, follow)
+        if not follow and self._view.must_follow(entry):
+            options.pop("follow_symlinks", None)
+            original = posix.stat if original.__name__ == "lstat" else original
+        location = self._view.for_status(entry, follow=follow)
         return original(location, *args, **options)
 
     def _access(self, original: Any, path: Any, *args: Any, **options: Any) -> Any:

@@ -139,6 +139,11 @@ class View:
             inputs.reads.note_read(name, is_later=not supply.is_in_setup)
         return entry
 
+    def must_follow(self, entry: ShadowEntry) -> bool:
+        """Whether a result of `look_up` is a link that the script takes for the file itself."""
+        supply = process_inputs().supply
+        return supply is not None and entry.location in supply.links
+
     def input_names(self, given: str, folder: ShadowEntry) -> list[str]:
         """Return the names that a listing must have because they lead to the rank's inputs, also if they are gone."""
         # A script that may choose among the job's checkpoints must not find one of them under a second name.

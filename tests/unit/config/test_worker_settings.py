@@ -37,7 +37,9 @@ def received(folder, **given):
     )
     node = MagicMock()
     node.get().world_size = 1
-    service = WorkerService("127.0.0.1", node, node, node, send=MagicMock(), on_hello=MagicMock())
+    service = WorkerService(
+        "127.0.0.1", node, node, node, send=MagicMock(), on_hello=MagicMock(), keep_inputs=MagicMock()
+    )
     service.spec = config.apply_overrides(decode(encode(_spec(options))))
     link = MagicMock()
     service.connected(link)

@@ -30,6 +30,7 @@ from keepstep.transparent.sandbox.inputs.record import (
     stamp_of,
 )
 from keepstep.transparent.sandbox.inputs.versions import FileVersions
+from keepstep.wire.messages import kept_input_name
 from keepstep.worker.process.errors.storage_errors import lacks_directory
 from keepstep.worker.process.inputs.setup_inputs import holds_settings, recorded_name
 
@@ -56,6 +57,11 @@ class InputFinding(NamedTuple):
     def is_listed(self) -> bool:
         return self.decision.outcome in (InputOutcome.READ_AFRESH, InputOutcome.SUBSTITUTE)
 
+    @property
+    def is_kept(self) -> bool:
+        """Whether the file is gone from its path, and a warm-up gets it from the agent."""
+        return self.file.is_held and self.decision.outcome is InputOutcome.SUPPLY
+
     def describe(self) -> str:
         """Name the change. All the files of one library give the same text."""
         if self.file.kind is InputKind.LIBRARY and (installed := _INSTALLED.fullmatch(self.name)):
@@ -69,10 +75,17 @@ class InputFinding(NamedTuple):
 
 
 class InputCheck:
-    """Answers for the files of `record`, by their names. `directory` is the job's start directory."""
+    """Answers for the files of `record`, by their names.
+
+    Attributes:
+        directory: The job's start directory.
+        uses_kept_files: False in a resume, which reads the files as they are.
+    """
 
     def __init__(self, directory: str) -> None:
         self.directory = directory
+        self.uses_kept_files = True
+        self._segments = os.path.dirname(os.environ.get("KEEPSTEP_PAGE", ""))
         self.record = InputRecord()
         self.versions = FileVersions(directory)
         self.rotations = start_checkpoints.Rotations()
@@ -117,6 +130,20 @@ class InputCheck:
         can_serve = file.samples == WHOLE and file.kind is not InputKind.LIBRARY and not file.is_held
         return can_serve and file.digest in self.record.contents
 
+    def kept_location(self, file: InputFile) -> str | None:
+        """Return where to read the version of a held file, if this node's agent keeps it."""
+        if not (file.is_held and self.uses_kept_files and self._segments):
+            return None
+        link = f"{self._segments}/{kept_input_name(*file.stamp)}"
+        # A file server may have dropped the file although it is open, or /proc may deny the access.
+        change = self.versions.change_of(link, file, may_grow=True)
+        is_usable = change in (FileChange.NONE, FileChange.GROWN)
+        return link if is_usable and stamp_of(link, opens=True) is not None else None
+
+    def can_supply(self, file: InputFile) -> bool:
+        """Return whether a warm-up on this node can get the rank's version of a file that has changed."""
+        return self.is_stored(file) or self.kept_location(file) is not None
+
     def change_of(self, name: str, file: InputFile) -> FileChange:
         """Compare a file as it is now with `file`."""
         may_grow = file.kind is InputKind.DATA and not (is_code_or_settings(name) or self.is_stored(file))
@@ -124,16 +151,18 @@ class InputCheck:
 
     def for_next_read(self, name: str, file: InputFile) -> InputFinding:
         """Examine a file as it is now."""
-        return self._finding(name, file, self.change_of(name, file), can_supply=self.is_stored(file))
+        return self._finding(name, file, self.change_of(name, file))
 
     def for_this_process(self, name: str, file: InputFile) -> InputFinding:
         """Like `for_next_read`, but a version that this process has already read cannot be taken back."""
         change = self.change_of(name, file)
         if self.versions.has_read_other(self.path_of(name), file, change):
-            return self._finding(name, file, FileChange.CHANGED, can_supply=False)
-        return self._finding(name, file, change, can_supply=self.is_stored(file))
+            return self._finding(name, file, FileChange.CHANGED, has_read_other=True)
+        return self._finding(name, file, change)
 
-    def _finding(self, name: str, file: InputFile, change: FileChange, *, can_supply: bool) -> InputFinding:
+    def _finding(
+        self, name: str, file: InputFile, change: FileChange, *, has_read_other: bool = False
+    ) -> InputFinding:
         if change is FileChange.NONE:
             return InputFinding(name, file, InputFacts(change))
         path = self.path_of(name)
@@ -153,7 +182,7 @@ class InputCheck:
             )
         facts = InputFacts(
             change=change,
-            can_supply=can_supply,
+            can_supply=not has_read_other and self.can_supply(file),
             is_held=file.is_held,
             is_large=file.stamp.is_large,
             is_written_by_job=self.versions.is_written_by_job(file),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from keepstep.core.worker.input_policy import FileChange
@@ -32,11 +32,13 @@ class InputDifferences(NamedTuple):
         reported: These make a recovery inexact.
         listed: All the others, which the incident lists.
         unverified: Those of `listed` for which only a guess speaks.
+        kept: The names of the held files that it gets from the agent, because their paths lead elsewhere now.
     """
 
     reported: Sequence[str] = ()
     listed: Sequence[str] = ()
     unverified: Sequence[str] = ()
+    kept: Sequence[str] = ()
 
 
 class ResumedInputs(NamedTuple):
@@ -55,7 +57,11 @@ class ResumedInputs(NamedTuple):
 
 def after_warm_up(known: KnownInputs, held_page: bytes = b"{}") -> InputDifferences:
     """Check all inputs. `held_page` is that of the snapshot that is about to be restored."""
-    findings = [*_setup_findings(known), *_held_findings(known.check, held_page)]
+    held = decode_files(json.loads(held_page))
+    findings = [
+        *(_unless_opened_again(finding, held) for finding in _setup_findings(known)),
+        *_held_findings(known.check, held),
+    ]
     reported = _descriptions(finding for finding in findings if finding.is_reported)
     unverified = _descriptions(finding for finding in findings if finding.decision.is_unverified)
     listed = _descriptions(finding for finding in findings if finding.is_listed)
@@ -63,7 +69,15 @@ def after_warm_up(known: KnownInputs, held_page: bytes = b"{}") -> InputDifferen
         reported=list(filter(None, [known.check.why_other_python(), *reported])),
         listed=list(dict.fromkeys([*unverified, *listed])),  # an incident keeps only the first
         unverified=unverified,
+        kept=sorted({finding.name for finding in findings if finding.is_kept}),
     )
+
+
+def _unless_opened_again(finding: InputFinding, held: Mapping[str, InputFile]) -> InputFinding:
+    """A restore keeps what the setup has opened, so the setup's version is of no use if the rank had another."""
+    if finding.is_kept and held.get(finding.name, finding.file).stamp.inode != finding.file.stamp.inode:
+        return finding._replace(facts=finding.facts._replace(can_supply=False))
+    return finding
 
 
 def _descriptions(findings: Iterable[InputFinding]) -> list[str]:
@@ -91,11 +105,12 @@ def _setup_findings(known: KnownInputs) -> Iterator[InputFinding]:
             yield finding
 
 
-def _held_findings(check: InputCheck, held_page: bytes) -> Iterator[InputFinding]:
-    for name, file in decode_files(json.loads(held_page)).items():
+def _held_findings(check: InputCheck, held: Mapping[str, InputFile]) -> Iterator[InputFinding]:
+    for name, file in held.items():
         finding = check.for_next_read(name, file)
         # The rank may have closed and removed a file since. If the restore needs it, that fails.
-        if finding.facts.change is not FileChange.MISSING or file.kind is InputKind.CHECKPOINT:
+        is_missing = finding.facts.change is FileChange.MISSING
+        if not is_missing or file.kind is InputKind.CHECKPOINT or finding.is_kept:
             yield finding
 
 
@@ -149,8 +164,10 @@ def why_outdated(known: KnownInputs, *, was_supplied: bool) -> str | None:
     for name, file in check.record.files.items():
         if check.versions.loaded.get(check.path_of(name), file.stamp) == file.stamp:
             continue
-        is_mendable = check.change_of(name, file) is FileChange.NONE or (
-            check.is_stored(file) and not was_supplied
+        is_mendable = (
+            check.change_of(name, file) is FileChange.NONE
+            or (check.is_stored(file) and not was_supplied)
+            or check.for_next_read(name, file).is_kept
         )
         if check.for_this_process(name, file).is_reported and is_mendable:
             return f"it has read another version of {name} than the ranks"

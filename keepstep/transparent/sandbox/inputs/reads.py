@@ -132,12 +132,12 @@ class InputReads(SetupListener):
                     for path in map(os.path.abspath, reads.copy()):
                         recording.note_read(path, is_later=True)
 
-    def note_held(self, holder: object, name: str | bytes, location: str) -> None:
+    def note_held(self, holder: object, name: str | bytes, location: str, *, writes: bool = False) -> None:
         """Note a file object or a memory map that a restore would open again by its name."""
         if not self._is_warming_up():
             with self._recording_now() as recording:
                 if recording is not None:
-                    self.held.note_object(holder, os.path.abspath(os.fsdecode(name)), location)
+                    self.held.note_object(holder, os.path.abspath(os.fsdecode(name)), location, writes=writes)
 
     def _examine_held(self, path: str, location: str) -> InputFile | None:
         return None if self.recording is None else self.recording.examine_held(path, location)

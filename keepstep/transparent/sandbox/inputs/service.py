@@ -8,13 +8,17 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.inputs import credentials, differences
 from keepstep.transparent.sandbox.inputs.differences import InputDifferences, ResumedInputs
+from keepstep.transparent.sandbox.inputs.held_files import paths_in_use
 from keepstep.transparent.sandbox.inputs.imports import ModuleImports
 from keepstep.transparent.sandbox.inputs.known import NOT_SHARED, KnownInputs
+from keepstep.transparent.sandbox.inputs.locations import resolved
 from keepstep.transparent.sandbox.inputs.reads import InputReads
 from keepstep.transparent.sandbox.inputs.record import InputKind, InputRecord
 from keepstep.transparent.sandbox.inputs.supply import InputSupply
@@ -28,6 +32,7 @@ class ProcessInputs:
         supply: Set while the process warms up.
         differences: The result of `end_warm_up`.
         first_answers: Returns the `answers` of the history that a rank gives its agent.
+        kept_paths: The former path of each file object or memory map that a restore has got from the agent.
     """
 
     def __init__(self) -> None:
@@ -37,6 +42,8 @@ class ProcessInputs:
         self.imports = ModuleImports(self.known, self.reads, get_supply=lambda: self.supply)
         self.differences = InputDifferences()
         self.first_answers: Callable[[], str] = str
+        self.kept_paths: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
+        self._unconfirmed: Sequence[str] = ()  # of `differences.kept`
         credentials.digest_key()  # before the script can change the environment
         storage_errors.find_lost_directory = functools.partial(differences.lost_directory, self.known)
 
@@ -80,16 +87,46 @@ class ProcessInputs:
         try:
             known.find_loaded_code()
             found = differences.after_warm_up(known, held_page)
+            self.reads.held.take_over(held_page, found.kept, known.own.files)
         except Exception as error:
             known.note_error(error)
         unchecked = [NOT_SHARED] if known.shared is None else []
         self.differences = found._replace(reported=[*found.reported, *unchecked, *known.problems])
+        self._unconfirmed = found.kept
         return self.differences
+
+    def held_location(self, path: str) -> str:
+        """Return where a restore opens a file that the snapshot's rank has only read, by the name `path`."""
+        check = self.known.check
+        name = check.name_of(os.path.abspath(path))
+        file = self.reads.held.current.get(name)
+        if file is None or not check.for_next_read(name, file).is_kept:
+            return path
+        return check.kept_location(file) or path
+
+    def note_restored(self, holder: object, path: str, location: str) -> None:
+        """Note that a restore has opened `holder` at a `held_location`. A capture could not tell from its path."""
+        if location != path:
+            self.kept_paths[holder] = path
+            self.reads.note_held(holder, path, location)
+
+    def why_new_version_is_read(self) -> str | None:
+        """Name a kept file that has been opened by its path all the same. Call once a takeover has repeated its step.
+
+        Only Python's objects and the setup's calls get the kept version. Native code and loader workers do not.
+        """
+        names, self._unconfirmed = self._unconfirmed, ()
+        in_use = paths_in_use() if names else set()
+        for name in names:
+            if resolved(self.known.check.path_of(name)) in in_use:
+                return f"the file {name} has changed, and the replacement has opened the new one"
+        return None
 
     def prepare_resume(self, shared: InputRecord, *, applies_changes: bool) -> None:
         """Supply only what is gone. Call it before `load`, with the saved record of rank 0."""
         assert self.supply is not None
         self.known.shared = shared
+        self.known.check.uses_kept_files = False
         self.supply.hides_edits = False
         self.supply.hides_removals = not applies_changes
 
@@ -105,6 +142,7 @@ class ProcessInputs:
                 self.reads.note_stand_in(check.path_of(name))  # the warm-up may only have listed it
         resumed = differences.after_resume(self.known, held_page)
         self.reads.end_setup()
+        check.uses_kept_files = True
         return resumed
 
 

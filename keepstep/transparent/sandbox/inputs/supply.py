@@ -27,12 +27,14 @@ class InputSupply:
         hides_edits: False in a resume, which gets the user's edits and reports them.
         hides_removals: False in a resume that applies changes, for which a removed configuration is one.
         is_in_setup: False once the script runs a later step segment, in which the rank read the files afresh.
+        links: The stand-ins that are symbolic links, although they stand for regular files.
     """
 
     def __init__(self, known: KnownInputs, scratch: str) -> None:
         self.hides_edits = True
         self.hides_removals = True
         self.is_in_setup = True
+        self.links: set[str] = set()
         self._check = known.check
         self._stand_ins = known.stand_ins
         self._busy_threads: set[int] = set()
@@ -85,12 +87,15 @@ class InputSupply:
         file = check.record.files.get(name)
         if file is None:
             return self._for_other_path(path)
-        if file.kind is InputKind.LIBRARY or file.is_held or not (self.is_in_setup or file.is_later):
+        if file.kind is InputKind.LIBRARY or not (self.is_in_setup or file.is_later):
             return None
         finding = self._for_this_lookup(check.for_next_read(name, file), opens=opens)
         outcome = finding.decision.outcome
         location = None
-        if outcome is InputOutcome.SUPPLY:
+        if file.is_held:
+            if finding.is_kept and (location := check.kept_location(file)) is not None:
+                self.links.add(location)
+        elif outcome is InputOutcome.SUPPLY:
             location = self._stored_copy(path, file)
         elif outcome is InputOutcome.SUBSTITUTE and finding.facts.change is FileChange.MISSING:
             location = check.rotations.successor_of(path)

@@ -29,7 +29,7 @@ from keepstep.transparent.sandbox.inputs.record import (
     stamp_of,
 )
 from keepstep.transparent.sandbox.inputs.service import ProcessInputs
-from keepstep.wire.messages import ReplayLogStored
+from keepstep.wire.messages import HeldInput, InputsHeld, ReplayLogStored
 
 MIN_INTERVAL_S = 4.0
 ROUNDS_PER_S = 32  # of the whole job, at most
@@ -126,6 +126,11 @@ class InputRounds:
         for finding in findings:
             if finding.is_reported:
                 return finding.describe()
+            if finding.is_kept and not finding.facts.is_written_by_job:
+                notices.add(
+                    f"the file {name} {finding.facts.change.value} while the script has it open or mapped. Only a "
+                    "replacement on the same node can get the old version"
+                )
             if (
                 finding.decision.is_unverified
                 and finding.file.is_held
@@ -167,6 +172,10 @@ class RankInputs:
         self._stopped = threading.Event()
         self._has_committed = threading.Event()
         self._thread: threading.Thread | None = None
+        self._keeping = threading.Lock()  # so that an older list of files cannot overtake a newer one
+        self._kept: tuple[HeldInput, ...] | None = None
+        self._kept_page: dict[str, InputFile] | None = None  # for which `committed` has renewed them
+        self._held_in_setup: dict[str, InputFile] = {}
 
     @property
     def differences(self) -> InputDifferences:
@@ -181,6 +190,8 @@ class RankInputs:
         if self._history is None:
             self._history = History.decode(history)
             inputs.known.use_times_of(self._history)
+            recorded = inputs.known.own.files.copy()
+            self._held_in_setup = {name: file for name, file in recorded.items() if file.is_held}
             # Rank 0 records before its first commit barrier, so that the others find its record after theirs.
             if self._rank == 0:
                 inputs.known.shared = inputs.known.own
@@ -209,6 +220,9 @@ class RankInputs:
 
     def committed(self) -> None:
         """Call after each commit barrier. The first call starts the thread."""
+        if (page := self._inputs.reads.held.current) is not self._kept_page:
+            self._kept_page = page
+            self._keep_held_files(repeats=False)
         self._has_committed.set()
         if self._thread is None and self._history is not None:
             self._thread = threading.Thread(target=self._watch, name="keepstep-inputs", daemon=True)
@@ -218,6 +232,15 @@ class RankInputs:
         """End the rounds, because no replacement will follow."""
         self._stopped.set()
         self._has_committed.set()
+        self._keep_held_files(repeats=False)
+
+    def _keep_held_files(self, *, repeats: bool) -> None:
+        """Tell the agent which files to keep open. With `repeats`, it also mends a cleanup or its own restart."""
+        with self._keeping:
+            files = () if self._stopped.is_set() else self._inputs.reads.held.to_keep(self._held_in_setup)
+            if files is not None and (files != self._kept or (files and repeats)):
+                self._kept = files
+                self._send(InputsHeld(worker=self._worker, rank=self._rank, files=files))
 
     def _publish(self) -> None:
         """Give the agent the first version of the record. The other ranks rely on exactly that one of rank 0."""
@@ -241,6 +264,7 @@ class RankInputs:
             try:
                 seen = self._update_record(seen, may_be_late=attempts < _FETCH_ATTEMPTS)
                 self._inputs.reads.held.scan(with_children=True)
+                self._keep_held_files(repeats=True)
                 self._name_replaced_checkpoints()
             except Exception as error:  # protection may fail; training must not
                 self._inputs.known.note_error(error)

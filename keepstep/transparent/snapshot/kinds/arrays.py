@@ -224,7 +224,7 @@ def _describe_contents(obj: Any, array: Any, capture: CaptureContext) -> _Conten
     if type(obj) is numpy.memmap and type(base) is mmap.mmap and obj.filename and obj.mode != "c":
         path = str(obj.filename)
         mode = "r" if obj.mode == "r" else "r+"
-        process_inputs().reads.note_held(base, path, path)
+        process_inputs().reads.note_held(base, path, path, writes=mode != "r")
         return _Contents("file", (path, mode, obj.offset))
     if array.dtype.hasobject:
         return _describe_objects(id(obj), array, capture)
@@ -281,7 +281,12 @@ def _map_file(dtype: Any, meta: ArrayMeta) -> Any:
     file = meta.file
     is_column_major = len(meta.shape) > 1 and meta.strides[0] < meta.strides[-1]
     order = "F" if is_column_major else "C"
-    return _numpy().memmap(file.path, dtype, file.mode, file.offset_bytes, meta.shape, order)
+    inputs = process_inputs()
+    location = inputs.held_location(file.path) if file.mode == "r" else file.path
+    array = _numpy().memmap(location, dtype, file.mode, file.offset_bytes, meta.shape, order)
+    array.filename = file.path
+    inputs.note_restored(array.base, file.path, location)
+    return array
 
 
 def _array_over(buffer: Any, cls: Any, dtype: Any, meta: ArrayMeta) -> Any:

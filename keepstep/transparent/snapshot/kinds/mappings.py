@@ -28,15 +28,21 @@ from keepstep.transparent.snapshot.views.buffers import MemorySource, mapping_at
 _FIX = "Use a NumPy array or numpy.memmap instead."
 
 
-def _mapped_file(address: int) -> tuple[str, int] | None:
-    """Return the path and the offset of the file that is mapped at `address`, if it still has a name."""
-    mapping = mapping_at(address)
-    return (mapping.path, mapping.offset) if mapping is not None and os.path.isfile(mapping.path) else None
+def _mapped_file(obj: Any, address: int) -> tuple[str, int] | None:
+    """Return the path and the offset of the file that `obj` maps at `address`, if a restore can open it by name."""
+    if (mapping := mapping_at(address)) is None:
+        return None
+    if (path := process_inputs().kept_paths.get(obj)) is not None:
+        return path, mapping.offset
+    return (mapping.path, mapping.offset) if os.path.isfile(mapping.path) else None
 
 
 def _map_file(cls: Any, path: str, offset: int, length: int) -> Any:
-    with open(path, "rb") as file:
-        return mmap.mmap.__new__(cls, file.fileno(), length, access=mmap.ACCESS_READ, offset=offset)
+    inputs = process_inputs()
+    with open(location := inputs.held_location(path), "rb") as file:
+        mapped = mmap.mmap.__new__(cls, file.fileno(), length, access=mmap.ACCESS_READ, offset=offset)
+    inputs.note_restored(mapped, path, location)
+    return mapped
 
 
 def _closed(cls: Any) -> Any:
@@ -79,7 +85,7 @@ class Mappings(ObjectKind):
         if not view.readonly:
             raise UncopyableError("this memory map is writable, and its changes cannot be followed", _FIX)
         if obj not in self._files:
-            self._files[obj] = _mapped_file(cpython.buffer_address(view))
+            self._files[obj] = _mapped_file(obj, cpython.buffer_address(view))
         if (file := self._files[obj]) is None:
             return process_local(obj)._replace(
                 omission="the file of this memory map has no name to open again"

@@ -94,6 +94,13 @@ def _leads_to(name: Any, status: os.stat_result) -> bool:
         return False
 
 
+def _is_kept(file: Any) -> bool:
+    """Return whether a restore can open a file that has been removed, because the agent has it open too."""
+    inputs = process_inputs()
+    path = os.fsdecode(file.name)
+    return not file.writable() and (file in inputs.kept_paths or inputs.held_location(path) != path)
+
+
 def _redirect_to_unnamed_file(file: Any, size_bytes: int) -> None:
     """Discard a file's further output. /dev/null would not do, because it rejects `fsync` and has no position."""
     with tempfile.TemporaryFile(buffering=0) as unnamed:
@@ -133,7 +140,7 @@ class _RawFiles(SnapshotRule):
                 return os.fspath(name), obj.mode, position, False, _REMOVED
             if _leads_to(path, status):
                 name = path
-        if isinstance(name, int) or not os.path.exists(name):
+        if isinstance(name, int) or not (os.path.exists(name) or _is_kept(obj)):
             name = os.readlink(f"/proc/self/fd/{descriptor}")
             if not os.path.exists(name):
                 raise UncopyableError("this open file has no name", _REOPEN_FIX)
@@ -149,6 +156,12 @@ class _RawFiles(SnapshotRule):
         if state is None:
             return existing if existing is not None and existing.closed else _closed(cls, os.devnull)
         name, mode, _, _, *marks = state
+        if mode == "rb" and type(name) is not int:
+            path = os.fsdecode(name)
+            if (location := process_inputs().held_location(path)) != path:
+                file = cls(name, mode, opener=lambda _, flags: os.open(location, flags))
+                process_inputs().note_restored(file, path, location)
+                return file
         if existing is not None and not existing.closed and existing.mode == mode:
             own = existing.fileno() if type(name) is int else existing.name
             if (own if isinstance(own, int) else os.fspath(own)) == name and not _writes_elsewhere(existing):

@@ -24,12 +24,19 @@ def test_change_goes_unmentioned_only_if_the_ranks_version_is_supplied(change):
         assert (decision.outcome is InputOutcome.UNCHANGED) == (change is FileChange.NONE)
         if decision.outcome is InputOutcome.SUPPLY:
             assert facts.can_supply
-            assert not (facts.is_held or facts.is_imported_by_children or facts.has_lost_directory)
+            assert facts.is_held or not (facts.is_imported_by_children or facts.has_lost_directory)
 
 
-def test_replaced_held_file_never_leaves_a_recovery_exact():
+@pytest.mark.parametrize("change", [FileChange.CHANGED, FileChange.MISSING])
+def test_held_file_is_supplied_if_the_agent_keeps_it(change):
+    for facts, guesses, decision in decisions(change):
+        if facts.is_held and facts.can_supply and not (guesses.is_volatile or guesses.has_newer_checkpoint):
+            assert decision.outcome is InputOutcome.SUPPLY
+
+
+def test_replaced_held_file_leaves_a_recovery_exact_only_if_it_is_supplied():
     for facts, _, decision in decisions(FileChange.CHANGED):
-        if facts.is_held:
+        if facts.is_held and decision.outcome is not InputOutcome.SUPPLY:
             assert decision.outcome is InputOutcome.REPORT or decision.is_unverified
 
 
