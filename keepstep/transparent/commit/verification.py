@@ -14,6 +14,7 @@ from keepstep.transparent.capture import ScriptState
 from keepstep.transparent.census.service import LIBRARY_STATE, Census
 from keepstep.transparent.commit.self_checks import FIRST_COMMUNICATION, MAX_LISTED, CommitChecks
 from keepstep.transparent.problems import list_reasons
+from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.takeover.recovery import RecoveryThread
 from keepstep.wire.memory.shared_memory import Phase
@@ -78,6 +79,9 @@ class RecoveryVerifier:
             self._recovery.unverified_courses = set()
         inexact = session.inexact
         if reason := self._script.tensors.restore.verify_recovery():
+            inexact.mark(reason, once=True)
+        # The lost rank may have opened it in this step too, so only a step that differs shows an error.
+        if reason := process_inputs().why_new_version_is_read():
             inexact.mark(reason, once=True)
         # The controller may have begun this recovery before it learned that the step was unprotected.
         if self._checks.is_update_unrepeatable:

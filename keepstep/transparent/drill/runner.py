@@ -229,7 +229,9 @@ class DrillRunner(StateSource):
         else:
             # A verdict about the steps is final, whereas the user can put an input back.
             differences = sandbox.input_differences(self._rank, self.record.route.held_files)
-            self._other_inputs = list(differences.reported)
+            # The rank may have opened a kept file's path again in the steps that the drill repeats.
+            kept = (f"the file {name} has changed" for name in differences.kept)
+            self._other_inputs = [*differences.reported, *kept]
         sandbox.reveal()
 
     def load_tensors(self, optimizer: Optimizer) -> MirrorSource | None:
