@@ -22,7 +22,7 @@ class NudgesOneElement(Script):
     def after(self, step):
         super().after(step)
         element = self.model[0].weight.data[0, 1]
-        torch.add(element, 0.5, out=element)
+        torch.Tensor.add_(element, 0.5)
 
 
 class SwapsOnce(Script):

@@ -2,26 +2,31 @@
 
 A survivor cannot know whether its replica will fail later in the segment, so it must copy a tensor before it
 overwrites it. Writes are seen through any alias of the storage: `.data`, a view, or an entry of a `state_dict`.
-Writes through `out=`, NumPy and compiled code are not seen.
+Writes through NumPy and compiled code are not seen, nor are those of a library's `out=`.
 """
 
 from __future__ import annotations
 
+import _io
 import atexit
+import contextlib
 import functools
 import os
+import re
+import sys
 from collections.abc import Callable, Mapping, Set
 from itertools import repeat
-from types import MethodDescriptorType
+from types import MethodDescriptorType, ModuleType
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from keepstep.patching.builtin_functions import implementation_of, redirect
+from keepstep.patching.builtin_functions import can_redirect, implementation_of, redirect
 from keepstep.patching.patches import Patches
 from keepstep.patching.pytorch import torch_patches
+from keepstep.system.code_origin import CodeOrigin, origin_of
 from keepstep.worker.process.columns import run_all
 from keepstep.worker.process.forked_children import never_free
 from keepstep.worker.process.uncompiled import never_compile
@@ -32,6 +37,8 @@ _METADATA = """
     as_strided_ detach_ rename_ requires_grad_ resize_ resize_as_ resize_as_sparse_ set_ share_memory_
     sparse_resize_ sparse_resize_and_clear_ squeeze_ swapaxes_ swapdims_ t_ transpose_ unsqueeze_
 """
+# A call such as `torch.clamp_(w)`, or such as `torch.mul(w, f(g(x)), out=w)`.
+_WRITING_CALL = re.compile(rb"\btorch\.(\w+_(?=\()|\w+(?=\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*?\bout\s*=))")
 
 _guarded: dict[int, Callable[[int], None]] = {}  # by `UntypedStorage._cdata`
 _patches = Patches()
@@ -39,6 +46,7 @@ _patches = Patches()
 
 def guard(callbacks: Mapping[int, Callable[[int], None]]) -> None:
     """Call each callback once with its key, on the thread that is about to write the storage of that key."""
+    _intercept_scripts_functions()
     _guarded.update(callbacks)
 
 
@@ -101,18 +109,48 @@ class _WritingMethod:
         return getattr, (Tensor, self.original.__name__)
 
 
-def _announcing(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a `torch._foreach_*_` function, which writes the tensors of its first argument."""
+def _announcing(original: Callable[..., Any], *, is_in_place: bool) -> Callable[..., Any]:
+    """Wrap a function that writes the tensors of its first argument if `is_in_place`, and else those of `out=`."""
     guarded = _guarded
 
-    def foreach(*args: Any, **kwargs: Any) -> Any:
-        if guarded and args and isinstance(args[0], (list, tuple)):
-            for tensor in args[0]:
+    def announcing(*args: Any, **kwargs: Any) -> Any:
+        if guarded:
+            written = args[0] if is_in_place and args else kwargs.get("input" if is_in_place else "out", ())
+            for tensor in written if isinstance(written, (list, tuple)) else (written,):
                 announce_write(tensor)
         return original(*args, **kwargs)
 
-    never_compile(foreach)
-    return foreach
+    never_compile(announcing)
+    return announcing
+
+
+def _intercept_function(name: str) -> None:
+    function = getattr(torch._C._VariableFunctions, name)
+    original = implementation_of(function)
+    redirect(function, _announcing(original, is_in_place=name.endswith("_")))
+    _patches.on_remove(functools.partial(redirect, function, original))
+
+
+def writing_functions(source: bytes) -> set[str]:
+    """Return the functions of `torch` that a source text calls with `out=`, and the in-place ones that it calls."""
+    names = {name.decode() for name in _WRITING_CALL.findall(source)}.difference(_METADATA.split())
+    return {name for name in names if can_redirect(getattr(torch._C._VariableFunctions, name, None))}
+
+
+@functools.cache
+def _intercept_scripts_functions() -> None:
+    """Intercept the writing functions that the user's modules name. Wrapping all would slow every operator."""
+    names: set[str] = set()
+    for module in sys.modules.copy().values():
+        # A lazy module must not load, and the read must not count as one of the script's.
+        is_module = issubclass(type(module), ModuleType)
+        path = ModuleType.__getattribute__(module, "__dict__").get("__file__") if is_module else None
+        if type(path) is str and path.endswith(".py") and origin_of(path) is CodeOrigin.SCRIPT:
+            with contextlib.suppress(OSError), _io.FileIO(path) as file:
+                names |= writing_functions(file.readall())
+    for name in names:
+        if not name.startswith("_foreach_"):  # `install` has those
+            _intercept_function(name)
 
 
 def _show_originals(module: Any) -> None:
@@ -135,10 +173,7 @@ def install() -> None:
     never_compile(_WritingMethod.__get__)
     for name in dir(torch._C._VariableFunctions):
         if name.startswith("_foreach_") and name.endswith("_"):
-            function = getattr(torch._C._VariableFunctions, name)
-            original = implementation_of(function)
-            redirect(function, _announcing(original))
-            _patches.on_remove(functools.partial(redirect, function, original))
+            _intercept_function(name)
     torch_patches.on_import({"torch._dynamo.variables.tensor": _show_originals})
     os.register_at_fork(after_in_child=_unguard_in_child)
     atexit.register(_guarded.clear)

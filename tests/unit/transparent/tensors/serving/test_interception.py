@@ -58,6 +58,8 @@ WRITES = {
     "reinitialize": reinitialize,
     "prune": prune,
     "operator": add_in_place,
+    "out": lambda script: torch.mul(script.alias, float(abs(0.5)), out=script.alias),
+    "in-place function": lambda script: torch.clamp_(script.model[0].weight, min=0),
 }
 
 
@@ -87,8 +89,17 @@ def test_first_write_is_recovered_without_a_standing_copy(write):
     assert copied_bytes(job.lost) == 0
 
 
+def test_only_functions_that_the_source_writes_with_are_intercepted():
+    source = b"""
+    torch.cat([torch.add(a, b, out=a), torch.relu(a)]); torch.clamp_(a); torch.detach_(a); torch.missing_(a)
+    torch.sort(a, dim=f(g(0)),
+               out=(a, b)); torch.dropout(a, 0.1, dropout=1); f(torch.sin(a), out=a)
+    """
+    assert interception.writing_functions(source) == {"add", "clamp_", "sort"}
+
+
 def test_write_that_is_not_intercepted_is_inexact_and_repaired():
-    job = Job(writing_once(lambda script: torch.mul(script.alias, 0.5, out=script.alias)), WIDTH)
+    job = Job(writing_once(lambda script: torch.Tensor.mul_(script.alias, 0.5)), WIDTH)
     job.train(3)
     for rank in job.ranks:
         rank.segment()
@@ -106,7 +117,7 @@ def test_unseen_write_before_an_intercepted_one_is_learned():
             super().after(step)
             if step in (0, 4):
                 weight = self.model[0].weight.data
-                torch.mul(weight, 0.5, out=weight).add_(0.1)
+                torch.Tensor.mul_(weight, 0.5).add_(0.1)
 
     assert_recovers(WritesTwice, WIDTH, steps=5)
 
@@ -193,7 +204,8 @@ def test_compiled_code_stays_one_graph(default_device):
         first += 1
         first[0] = 0
         torch._foreach_add_([first, second], 1)
-        return first + second
+        torch.mul(second, 1, out=second)
+        return torch.clamp_(first, min=0) + second
 
     torch.set_default_device(default_device)
     try:
@@ -251,7 +263,8 @@ def test_writes_are_scripted_and_traced(convert):
     def update(tensor):
         tensors = [tensor]
         torch._foreach_add_(tensors, 1)
-        return tensors[0].mul_(2)
+        return torch.mul(tensors[0].mul_(2), 1)
 
     interception.install()
+    interception.guard({})
     assert convert(update)(torch.ones(1)).item() == 4
