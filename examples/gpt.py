@@ -154,7 +154,7 @@ def main() -> None:
     data = SourceText(windows=args.batch * run.world_size * args.steps // epochs)
     loader = DataLoader(data, args.batch, sampler=DistributedSampler(data, seed=args.seed), drop_last=True)
 
-    counters = {"characters": 0}  # local variables survive a failure only if they are protected
+    counters = {"characters": 0}  # a dict survives a failure only if it is protected
     run.protect(model=model, optimizer=optimizer, scheduler=scheduler, counters=counters)
 
     for step in run.steps(loader, epochs=epochs):

@@ -354,7 +354,7 @@ class Run:
         """Register state to restore on a replacement worker.
 
         Call this before `steps`, once or several times. State is restored into the registered objects
-        themselves. Unregistered variables keep the values that the script's setup code gave them. In an
+        themselves. Unregistered objects keep the state that the script's setup code gave them. In an
         unprotected run this method does nothing.
 
         Args:

@@ -20,6 +20,7 @@ from keepstep.model_aware.mirroring.rebuilding import UNCERTAIN
 from keepstep.model_aware.mirroring.values import MODES, RankValues, ValueTracker, leftover_gradients, predict
 from keepstep.model_aware.state.gradients import SUFFIX
 from keepstep.model_aware.state.recorder import decode_record
+from keepstep.model_aware.state.variables import OTHER_VARIABLES, TRAINING_VARIABLES
 from keepstep.worker.mirror.rebuild import extras, rebuild_copy
 from keepstep.worker.mirror.shard.codec import CODEC
 from keepstep.worker.mirror.shard.distribution import empty_part
@@ -109,13 +110,14 @@ class ScratchRank:
                 in_memory_order(gradient).copy_(left[name])
             pieces.append(Piece(name, gradient, group="gradients"))
         objects = {name: serialization.from_bytes(data) for name, data in values.items.items()}
+        others = (*state_layout.registered, TRAINING_VARIABLES, OTHER_VARIABLES)
         state = SavedRankState(
             values={
                 "groups": {
                     owner: list(objects[f"{owner}.param_groups"].values())
                     for owner in state_layout.optimizers
                 },
-                "others": {name: objects[name] for name in state_layout.registered if name in objects},
+                "others": {name: objects[name] for name in others if name in objects},
                 "state": plain,
             },
             modes=objects[MODES],

@@ -131,8 +131,8 @@ class ValueTracker:
     def restore(self, values: RankValues) -> None:
         """Load the values with which a step starts."""
         for name, data in values.items.items():
-            if name in self._objects:
-                stateful.restore(self._objects[name], serialization.from_bytes(data))
+            if (owner := self._objects.get(name, self._protected.variables.get(name))) is not None:
+                stateful.restore(owner, serialization.from_bytes(data))
         self._protected.modes.restore(serialization.from_bytes(values.items[MODES]))
         gradients = fit_gradients(self._protected.parameters(), set(values.gradients or ()), values.shardings)
         left = leftover_gradients(values)
@@ -176,7 +176,8 @@ class ValueTracker:
         return self._recorder.record_of(lineage.step, lineage.digest, MAX_RECORD_BYTES)
 
     def _items(self) -> dict[str, bytes]:
-        items = {name: serialization.to_bytes(stateful.view(one)) for name, one in self._objects.items()}
+        objects = self._objects | self._protected.carried
+        items = {name: serialization.to_bytes(stateful.view(one)) for name, one in objects.items()}
         return items | {MODES: serialization.to_bytes(self._protected.modes.snapshot())}
 
 

@@ -18,6 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from keepstep.model_aware.replicas.inventory import ReplicaInventory
 from keepstep.model_aware.state import stateful
 from keepstep.model_aware.state.registry import Protected
+from keepstep.model_aware.state.variables import OTHER_VARIABLES
 from keepstep.worker.tensors import serialization
 from keepstep.worker.tensors.checksums import as_bytes
 from keepstep.worker.tensors.tensor_bytes import device_bytes, extend_read_ahead, host_bytes
@@ -118,7 +119,7 @@ class ReplicatedExtras:
 
     def __init__(self, protected: Protected, inventory: ReplicaInventory) -> None:
         self._protected = protected
-        self._objects = protected.objects()
+        self._objects = protected.objects() | protected.variables
         self._samples = Samples(protected, inventory)
         # A schedule or loss scale that differs makes the weights differ, so those need no check at every step.
         self._tracked = {
@@ -161,6 +162,8 @@ class ReplicatedExtras:
         return self._encode(self._at_barrier, barrier=True)
 
     def _pack_objects(self) -> dict[str, bytes]:
+        for name in self._protected.carried:
+            self.track(name)
         self._states = {name: stateful.snapshot(owner) for name, owner in self._tracked.items()}
         packed = {name: serialization.to_bytes(state) for name, state in self._states.items()}
         for name in [name for name, data in packed.items() if len(data) > MAX_OBJECT_BYTES]:
@@ -229,6 +232,9 @@ class ReplicatedExtras:
                 stale = late.get(name, set()) if barrier else set()
                 differed[name] = stale.isdisjoint({ANY_KEY, *_changed_keys(before, state)})
                 stateful.restore(self._objects[name], merge(before, state, current))
+        if differed.get(OTHER_VARIABLES) is False:  # such as a running loss, which must not fail a recovery
+            self._protected.inexact.mark(f"{OTHER_VARIABLES} may lack the last step's change", once=True)
+            del differed[OTHER_VARIABLES]
         theirs = Samples.split(base_sampled)
         for name, data in Samples.split(sampled).items():
             if name not in restored and theirs.get(name, data) != data:

@@ -60,15 +60,21 @@ class Path(NamedTuple):
 
 def variables(frame: FrameType) -> dict[str, Any]:
     """Return the frame's globals and locals."""
+    found = {**frame.f_globals, **local_variables(frame)}
+    return {name: value for name, value in found.items() if not name.startswith("__")}
+
+
+def local_variables(frame: FrameType, names: Collection[str] | None = None) -> dict[str, Any]:
+    """Return those of the frame's locals that are assigned. By default, all names are looked up."""
     local = frame.f_locals
-    found = {**frame.f_globals, **local}
+    found = dict(local) if names is None else {name: local[name] for name in names if name in local}
     # Before Python 3.13 the frame caches this copy of its locals, which would keep activations alive.
     # More than three references mean that the script holds it too, through locals().
     cached = type(local) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED
     if cached and sys.getrefcount(local) <= 3:
         for name in frame.f_code.co_varnames + frame.f_code.co_cellvars + frame.f_code.co_freevars:
             local.pop(name, None)
-    return {name: value for name, value in found.items() if not name.startswith("__")}
+    return found
 
 
 def attributes(value: Any) -> dict[str, Any]:

@@ -31,6 +31,7 @@ from keepstep.model_aware.state.optimizers import (
     optimizer_parts,
 )
 from keepstep.model_aware.state.parameter_names import ParameterNames
+from keepstep.model_aware.state.variables import OTHER_VARIABLES, TRAINING_VARIABLES, LoopVariables
 from keepstep.worker.session.inexact import InexactReasons
 from keepstep.worker.tensors import zero
 from keepstep.worker.tensors.shard import describe, shard_identity
@@ -49,6 +50,12 @@ class Protected:
         self.others: dict[str, Any] = {}  # replicated: the same on every rank
         self.per_rank: dict[str, Any] = {}  # saved in this rank's state record
         self.diverged = Diverged(self)
+        self.variables = {
+            TRAINING_VARIABLES: LoopVariables(takes_tensors=True),
+            OTHER_VARIABLES: LoopVariables(takes_tensors=False),
+        }
+        # Those of them that follow a variable. They join the replicated objects when the loop starts.
+        self.carried: dict[str, LoopVariables] = {}
         self.inexact = inexact or InexactReasons()
         self._names = ParameterNames()
         self._shards: dict[str, Tensor] = {}  # a module may expose gathered parameters instead of these
@@ -284,6 +291,8 @@ class Protected:
         for name, value in self.others.items():
             if not isinstance(value, Tensor) or stateful.is_counter(value):
                 others[name] = stateful.snapshot(value)
+        for name, value in self.carried.items():
+            others[name] = stateful.snapshot(value)
         found = {"groups": groups, "others": others}
         return {**found, "state": self._plain_optimizer_state()} if state else found
 
@@ -295,7 +304,7 @@ class Protected:
         for name, value in self.others.items():
             if not isinstance(value, Tensor) or stateful.is_counter(value):
                 found[name] = value
-        return found
+        return found | self.carried
 
     def _plain_optimizer_state(self) -> dict[str, dict[str, Any]]:
         grouped: set[type] = set()
@@ -327,7 +336,7 @@ class Protected:
         if "state" in values:
             self._load_plain_state(values["state"])
         for name, state in values["others"].items():
-            stateful.restore(self._named(self.others, name, "object"), state)
+            stateful.restore(self.variables.get(name) or self._named(self.others, name, "object"), state)
 
     def _load_plain_state(self, saved: Mapping[str, Mapping[str, Any]]) -> None:
         names = self._parameter_names() if saved or self._plain_optimizer_state() else {}

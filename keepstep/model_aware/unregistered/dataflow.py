@@ -17,7 +17,7 @@ from types import CodeType, FrameType
 # Calls are classified by name. Any call not listed is assumed to affect training.
 CLOCKS = re.compile(r"(time|monotonic|perf_counter|process_time)(_ns)?|(utc)?now|default_timer|elapsed_time")
 LOGGING = re.compile(
-    r"_?(\w*print\w*|log|log_(?!prob|softmax)\w+|info|debug|warning|write\w*|flush|add_scalars?"
+    r"_?(\w*print\w*|log|log_(?!prob|softmax)\w+|info|debug|warning|report|write\w*|flush|add_scalars?"
     r"|set_(postfix|description)\w*)"
 )
 PURE = re.compile(

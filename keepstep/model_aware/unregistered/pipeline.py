@@ -17,6 +17,7 @@ from keepstep.model_aware.loaders.generators import PipelineGenerators, base_loa
 from keepstep.model_aware.state import objects
 from keepstep.model_aware.state.objects import Path
 from keepstep.model_aware.unregistered.dataflow import Dataflow, Sources
+from keepstep.model_aware.unregistered.evidence import TrainingEvidence
 
 ENTRY_METHODS = ("__getitem__", "__getitems__", "__call__", "forward")
 REGISTER_FIX = (
@@ -56,9 +57,22 @@ class PipelineState:
             for key, method in self._walker.methods(value):
                 functions["load" if key in ENTRY_METHODS else f".{key}"][method.__code__] = None
         self._flow = Dataflow(_loop_over("train(load())"), functions, sources, set())
+        evidence = TrainingEvidence(_loop_over("backward(load())"), functions, sources)
+        # The source does not tell which stage of the pipeline an attribute belongs to.
+        self._in_batches = {
+            location.rpartition(".")[2] for location in evidence.trains if not evidence.is_cache(location)
+        }
         # The cursor repeats its own calls of set_epoch() on a replacement, but not the loop's.
         epoch_call = "pass" if "set_epoch" in ast.unparse(loop) else "sampler.set_epoch()"
         self._set_per_epoch = Dataflow(_loop_over(epoch_call), functions, sources, set()).assigned
+
+    def assigns(self, name: str) -> bool:
+        """Return whether loading a batch assigns a variable."""
+        return name in self._flow.assigned
+
+    def reaches_batches(self, path: str) -> bool:
+        """Return whether the batches are known to be computed from the value that `check` has named."""
+        return path.rpartition(".")[2] in self._in_batches
 
     def check(
         self, registered: set[int], saved: Mapping[int, Collection[str]]

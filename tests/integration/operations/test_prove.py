@@ -38,11 +38,11 @@ if "unseeded" in sys.argv:
     torch.seed()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 run.protect(model=model, optimizer=optimizer)
-forgotten = 0
+forgotten = [0]
 for step in run.steps(until=10**9 if "endless" in sys.argv else 8):
     with step:
-        forgotten += "forgetful" in sys.argv
-        loss = (model(torch.randn(4)) + forgotten).square().mean()
+        forgotten[0] += "forgetful" in sys.argv
+        loss = (model(torch.randn(4)) + forgotten[0]).square().mean()
         loss.backward()
         torch.distributed.all_reduce(model.weight.grad)
         torch.distributed.all_reduce(model.bias.grad)

@@ -73,6 +73,57 @@ for step in run.steps(torch.utils.data.DataLoader(data, batch_size=4), epochs=2)
     with step as batch:
         train(batch * data.rng.random())
 """
+VARIABLES = """
+import sys
+if sys.argv[1] == "mirrored":
+    from torch.distributed.fsdp import fully_shard
+    model = fully_shard(torch.nn.Linear(8, 8))
+    optimizer = torch.optim.AdamW(model.parameters())
+else:
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
+    optimizer = torch.optim.AdamW(model.parameters())
+run.protect(model=model, optimizer=optimizer)
+seen = 0
+
+def count(x):
+    global seen
+    seen += len(x) + run.rank
+    return seen
+
+def main():
+    weight, updates, total = 1.0, 0, 0.0
+    for step in run.steps(until=16):
+        with step:
+            x = torch.randn(4, 8) + run.rank
+            optimizer.param_groups[0]["lr"] = 0.01 / (1 + updates)
+            loss = (model(x) - 1 / count(x)).square().mean() * weight
+            loss.backward()
+            if step.number == 6:
+                weight *= 0.1
+            run.report(loss=loss.item())
+            optimizer.step()
+            optimizer.zero_grad()
+            total += loss.item()
+            numpy.round(total)
+        updates += 1
+
+main()
+"""
+
+
+@pytest.mark.parametrize("layout", ["replicated", "mirrored"])
+def test_variables_of_the_loop_are_restored(tmp_path: Path, layout: str) -> None:
+    """They change before and after the update, alike on all ranks or not, and one of them only once."""
+    script = tmp_path / "train.py"
+    script.write_text(
+        "import numpy, torch, keepstep\nrun = keepstep.init()\ntorch.manual_seed(0)" + VARIABLES
+    )
+    faults = ["rank=1,step=7,at=backward", "rank=0,step=11,at=update"]
+    job = run_job(tmp_path / "run", [str(script), layout], ranks=2, spares=1, faults=faults)
+    assert_identical(run_job(tmp_path / "baseline", [str(script), layout], ranks=2), job)
+    assert not re.search("carries state|cannot check", job.worker_log())
+    first, second = read_incidents(job.run_dir)
+    assert first["bit_exact"] and second["resolution"] == first["resolution"], job.output
 
 
 def test_generators_shared_with_the_dataset_are_restored(tmp_path: Path) -> None:

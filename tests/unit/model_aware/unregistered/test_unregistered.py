@@ -14,11 +14,12 @@ import pytest
 from torch.utils.data import DataLoader
 
 from keepstep.model_aware.state.registry import Protected
+from keepstep.model_aware.state.variables import LOST_IN_RECOVERY, OTHER_VARIABLES, TRAINING_VARIABLES
 from keepstep.model_aware.step import Step
 from keepstep.model_aware.unregistered.watch import watch_unregistered
 
 PRELUDE = """
-import collections, copy, dataclasses, functools, io, itertools, random, time, weakref
+import collections, copy, dataclasses, functools, io, itertools, random, time, unittest.mock, weakref
 import numpy as np, torch
 from tqdm import tqdm
 
@@ -64,6 +65,8 @@ class PartlySaved:
         self.seen += count
         self.rate = 1 / self.seen
 
+Sink = unittest.mock.Mock
+
 class Lazy:
     def __getattr__(self, name): raise SystemExit(name)
     @property
@@ -94,39 +97,42 @@ def train(x=1.0):
     return loss
 """
 
-# Setup, loop body, and the expected suspects with whether they affect training.
+# A suspect is known to affect training (True), may do so, or only serves logging (False). The other two are variables
+# that are restored, of which the first is known to affect training.
+POSSIBLE, RESTORED, KEPT = "possible", TRAINING_VARIABLES, OTHER_VARIABLES
+# Setup, loop body, and what is found.
 CASES = {
     "prefetch": ("ahead = torch.randn(2)", "x, ahead = ahead, torch.randn(2); train(x)", {"ahead": True}),
     "queue": ("q = collections.deque([torch.ones(2)])", "q.append(torch.randn(2)); train(q.popleft())", {"q": True}),
     "in-place tensor": ("h = torch.ones(2)", "h.mul_(0.9); train(h)", {"h": True}),
     "array": ("a = np.ones(2)", "a[step.number % 2] += 1; train(a.sum())", {"a": True}),
     "iterator": ("it = itertools.cycle([1, 2])", "train(next(it))", {"it": True}),
-    "restarted iterator": ("it = iter([1, 2])", "try: x = next(it)\nexcept StopIteration: it = iter([1, 2])", {"it": True}),
+    "restarted iterator": ("it = iter([1, 2])", "try: x = next(it)\nexcept StopIteration: it = iter([1, 2])", {"it": POSSIBLE}),
     "file": ("f = open(__file__)", "train(len(f.readline()))\nif step.index == 16: f.close()", {"f": True}),
     "generators": (
         "a, b, c, unused = torch.Generator(), np.random.default_rng(), random.Random(), random.Random()",
         "train(torch.rand(1, generator=a) + b.random() + c.random())",
         {"a": True, "b": True, "c": True},
     ),
-    "learning rate": ("n = 0", "for g in optimizer.param_groups: g['lr'] = n / 10\ntrain(); n += 1", {"n": True}),
-    "indexed result": ("n = 0", "n += 1; train(divmod(n, 2)[0])", {"n": True}),
-    "condition": ("n = 0", "n = 1 - n\nif n: train()", {"n": True}),
-    "rare change": ("w = 1", "if step.index == 11: w /= 2\ntrain(w)", {"w": True}),
-    "first value": ("w = None", "loss = train(w or 1)\nif w is None: w = loss.item()", {"w": True}),
+    "learning rate": ("n = 0", "for g in optimizer.param_groups: g['lr'] = n / 10\ntrain(); n += 1", {"n": RESTORED}),
+    "indexed result": ("n = 0", "n += 1; train(divmod(n, 2)[0])", {"n": RESTORED}),
+    "condition": ("n = 0", "n = 1 - n\nif n: train()", {"n": RESTORED}),
+    "rare change": ("w = 1", "if step.index == 11: w /= 2\ntrain(w)", {"w": RESTORED}),
+    "first value": ("w = None", "loss = train(w or 1)\nif w is None: w = loss.item()", {"w": KEPT}),
     "object": ("c = Curriculum()", "train(c.advance())", {"c.level": True}),
     "module": ("m = torch.nn.Sequential(Warmup(), model); protected.add(m=m)", "train(m(torch.ones(2)))", {"m[0].calls": True}),
     "dict": ("d = {'n': 0}", "d['n'] += 1; train(d['n'])", {"d": True}),
-    "global": ("", "train(next_position())", {"position": True}),
-    "closure": ("tick = counter()", "train(tick())", {"count": True}),
+    "global": ("", "train(next_position())", {"position": RESTORED}),
+    "closure": ("tick = counter()", "train(tick())", {"count": RESTORED}),
     "averaged model": ("ema = torch.optim.swa_utils.AveragedModel(model)", "train(); ema.update_parameters(model)", {"ema": True}),
-    "update through .data": ("ema = copy.deepcopy(model)", "train()\nfor p in ema.parameters(): p.data.mul_(0.9)", {"ema": True}),
+    "update through .data": ("ema = copy.deepcopy(model)", "train()\nfor p in ema.parameters(): p.data.mul_(0.9)", {"ema": POSSIBLE}),
     "copied model": ("old = copy.deepcopy(model)", "old.load_state_dict(model.state_dict()); train()", {}),
     "frozen model": ("teacher = Net()", "train(teacher(torch.randn(2)))", {}),
     "two of one class": ("a, b = Meter(), Meter()", "if step.micro: a.reset(); a.update(0)\nb.update(1)", {"b.total": False}),
     "returned with a time": (
         "mean = spent = 1\ndef timed(x): return train(x).item(), time.time()",
         "loss, dt = timed(mean); mean = (mean + loss) / 2; spent += dt",
-        {"mean": True},
+        {"mean": RESTORED},
     ),
     "running loss": ("total = 0", "total += train().item(); print(total / 2)", {"total": False}),
     "history": ("seen = []", "seen.append(train().item())", {"seen": False}),
@@ -156,7 +162,7 @@ CASES = {
     ),
     "default generators": ("g = torch.manual_seed(0)", "train(random.random() + np.random.rand())", {}),
     "scratch buffer": ("b = torch.ones(2); d = {}", "b.copy_(torch.rand(2)); d['x'] = train(b); print(d)", {}),
-    "lazy constant": ("mask = None", "if mask is None: mask = torch.ones(2)\ntrain(mask)", {}),
+    "lazy constant": ("mask = None", "if mask is None: mask = torch.ones(2)\ntrain(mask)", {"mask": KEPT}),
     "views of weights": ("w = model.state_dict()", "train(); print(w)", {}),
     "registered": (
         "h = []; s = {'n': 0, 'h': h}; g = random.Random(); m = Saved(); protected.add_per_rank(s=s, g=g, m=m)",
@@ -170,8 +176,8 @@ CASES = {
         {"a.__self__": True, "b.keywords['generator']": True, "c.__defaults__[0]": True},
     ),
     "default generator's method": ("draw = random.random", "train(draw())", {}),
-    "dict updated through .data": ("ema = {'w': torch.ones(2)}", "train()\nfor k in ema: ema[k].data.mul_(0.9)", {"ema": True}),
-    "attribute of a library module": ("", "model.drop.p *= 0.9; train()", {"model.drop.p": True}),
+    "dict updated through .data": ("ema = {'w': torch.ones(2)}", "train()\nfor k in ema: ema[k].data.mul_(0.9)", {"ema": POSSIBLE}),
+    "attribute of a library module": ("", "model.drop.p *= 0.9; train()", {"model.drop.p": POSSIBLE}),
     "incomplete state_dict": (
         "t = PartlySaved(); protected.add(t=t)",
         "train(t.rng.random() * t.scale * t.rate); t.advance(1); t.scale *= 0.9",
@@ -180,9 +186,9 @@ CASES = {
     "rebound average": (
         "ema = {k: v.clone() for k, v in model.state_dict().items()}",
         "train(); ema = {k: 0.9 * ema[k] + 0.1 * v for k, v in model.state_dict().items()}",
-        {"ema": True},
+        {"ema": POSSIBLE},
     ),
-    "collected weights": ("kept = []", "train(); kept.append(model.weight.detach() + 0)", {"kept": True}),
+    "collected weights": ("kept = []", "train(); kept.append(model.weight.detach() + 0)", {"kept": POSSIBLE}),
     "running loss tensor": ("total = torch.zeros(1)", "total = total + train().detach(); print(total)", {"total": False}),
     "previous weights": ("old = torch.ones(2)", "train(); print(model.bias - old); old = model.bias.detach() + 0", {"old": False}),
     "other generators": (
@@ -209,17 +215,69 @@ CASES = {
         "train(); dt, t0 = time.time() - t0, time.time()\nif n >= 5: mfu = 0.9 * mfu + estimate(dt)\nprint(mfu); n += 1",
         {"n": False},
     ),
-    "argument of a pure helper": ("n = 0\ndef rate(i): return 1 / (i + 1)", "n += 1; train(rate(n))", {"n": True}),
+    "argument of a pure helper": ("n = 0\ndef rate(i): return 1 / (i + 1)", "n += 1; train(rate(n))", {"n": RESTORED}),
     "condition of an in-place helper": (
         "n = 0\n@torch.no_grad()\ndef decay():\n    for p in model.parameters(): p *= 0.9\n    return 0",
         "train(); n = 1 - n\nif n: decay()",
-        {"n": True},
+        {"n": KEPT},
     ),
-    "proxies": ("lazy = Lazy(); dead = weakref.proxy(Meter()); n = 0", "n += 1; train(n)", {"n": True}),
+    "proxies": ("lazy = Lazy(); dead = weakref.proxy(Meter()); n = 0", "n += 1; train(n)", {"n": RESTORED}),
+    "tensor of one element": ("b = 0.0", "b = 0.9 * b + train(b).detach()", {"b": RESTORED}),
+    "variable that comes to hold an array": ("h = None", "train(1 if h is None else h); h = torch.rand(2)", {"h": True}),
+    "tensor from the setup": ("n = torch.zeros(()); protected.add(n=n)", "n += 1; train(n)", {}),
+    "length of the loop": ("n = 0", "train(); n += 1\nif n > 99: break", {"n": KEPT}),
+    "best loss": (
+        "best, bad, w = 9.0, 0, 1.0",
+        "loss = train(w).item()\nif loss < best: best = loss; bad = 0; model.state_dict()\nelse: bad += 1\nif bad > 2: w /= 2",
+        {"best": KEPT, "bad": KEPT, "w": RESTORED},
+    ),
+    "hand-written average": (
+        "ema = copy.deepcopy(model).requires_grad_(False)",
+        "train()\nfor e, p in zip(ema.parameters(), model.parameters()): e.lerp_(p.detach(), 0.1)",
+        {"ema": True},
+    ),
+    # None of the following may fail a recovery.
+    "reported running loss": ("total = 0; run = Sink()", "total += train().item(); run.report(mean=total)", {"total": False}),
+    "running loss for a tracker": ("total = 0; sink = Sink()", "total += train().item(); sink.send(total)", {"total": KEPT}),
+    "running loss on the device": ("total = 0; sink = Sink()", "total += train().detach(); sink.send(total)", {"total": POSSIBLE}),
+    "loss and count in one tensor": ("sums = torch.zeros(2)", "sums[0] += train().item(); sums[1] += 1", {"sums": POSSIBLE}),
+    "statistic that is named like an output": (
+        "stats = {'loss': 0.0}; sink = Sink()",
+        "out = {'loss': model(torch.ones(2)).sum()}; out['loss'].backward()\nstats['loss'] += 1; sink.send(stats)",
+        {"stats": POSSIBLE},
+    ),
+    "meter beside one that trains": (
+        "a, b = Meter(), Meter(); sink = Sink()",
+        "a.update(1); b.update(train(a.total).item()); sink.send(b.total)",
+        {"a.total": True, "b.total": POSSIBLE},
+    ),
+    "counter that schedules an evaluation": (
+        "c = Curriculum(); val = itertools.cycle([torch.ones(2)])",
+        "if c.advance() % 2: x = next(val); loss = model(x).sum(); print(loss)\nx = torch.ones(2); loss = model(x).sum(); loss.backward()",
+        {"c.level": POSSIBLE, "val": POSSIBLE},
+    ),
+    "generator for samples": ("g = random.Random()", "train(); print(g.random())", {"g": POSSIBLE}),
+    "timer that sets the rate": ("spent = 0; t = time.time()", "train(spent); spent += time.time() - t; t = time.time()", {}),
+    "open shard": (
+        "shard, rows = -1, None",
+        "if shard != step.index // 2: shard = step.index // 2; rows = torch.ones(2) * shard\ntrain(rows)",
+        {"shard": POSSIBLE, "rows": POSSIBLE},
+    ),
+    "growing table": (
+        "size, table = 0, None",
+        "if step.index >= size: size = step.index + 2; table = torch.ones(size)\ntrain(table[step.index])",
+        {"size": POSSIBLE, "table": POSSIBLE},
+    ),
+    "memoized": (
+        "known = {}\ndef mask(n):\n    if n in known: return known[n]\n    known[n] = torch.ones(2)\n    return known[n]",
+        "train(mask(step.index))",
+        {"known": POSSIBLE},
+    ),
+    "flag of a lazy setup": ("first = True; sink = Sink()", "if first: first = False; sink.open()\ntrain()", {}),
 }  # fmt: skip
 
 
-def run_script(folder: Path, text: str, loader: Any = None) -> tuple[dict[str, bool], Any]:
+def run_script(folder: Path, text: str, loader: Any = None) -> tuple[dict[str, bool | str], Any]:
     messages: list[str] = []
     session: Any = SimpleNamespace(
         protected=Protected(), warming_up=False, generation_number=0, rank=0, messages=messages,
@@ -240,8 +298,14 @@ def run_script(folder: Path, text: str, loader: Any = None) -> tuple[dict[str, b
         "loader": loader,
     }
     runpy.run_path(str(script), names, "__main__")
-    found = map(json.loads, report.read_text().splitlines())
-    return {one["name"]: one["affects_training"] for one in found}, session
+    found: dict[str, bool | str] = {
+        label: carrier
+        for carrier, variables in session.protected.carried.items()
+        for label in variables._places
+    }
+    for suspect in map(json.loads, report.read_text().splitlines()):
+        found[suspect["name"]] = suspect["is_known"] or (suspect["affects_training"] and POSSIBLE)
+    return found, session
 
 
 @pytest.mark.slow
@@ -254,8 +318,11 @@ def test_suspects(case: str, in_function: bool, tmp_path: Path) -> None:
         text = f"def main():\n{textwrap.indent(text, '    ')}main()\n"
     found, session = run_script(tmp_path, text)
     assert found == expected, session.messages
-    assert len(session.messages) == len(expected), session.messages
-    assert bool(session.protected.inexact.take_reason()) == any(expected.values())
+    warned = [effect for effect in expected.values() if effect not in (RESTORED, KEPT)]
+    assert len(session.messages) == len(warned), session.messages
+    reasons = session.protected.inexact.reasons(lasting=True)
+    assert len(reasons) == sum(map(bool, warned))
+    assert sum(reason.startswith(LOST_IN_RECOVERY) for reason in reasons) == warned.count(True)
 
 
 def test_enumerate_index_is_found_through_a_wrapper(tmp_path: Path) -> None:
@@ -332,7 +399,7 @@ PIPELINE_CASES = {
     "registered counter, prepared": (COUNTER, f"{REGISTER}; {PREPARE}", "", {N: True}),
     "statistic": ("self.n += 1; return i", "", "", {N: False}),
     "statistic in workers": ("self.n += 1; return i", WORKERS, "", {}),
-    "statistic that the loop uses": ("self.n += 1; return i", "", "train(data.n)", {N: True}),
+    "statistic that the loop uses": ("self.n += 1; return i", "", "train(data.n)", {N: POSSIBLE}),
     "curriculum": (CURRICULUM, "", RAISE, {LEVEL: True}),
     "registered curriculum": (CURRICULUM, REGISTER, RAISE, {}),
     "registered curriculum, workers": (CURRICULUM, f"{REGISTER}; {WORKERS}", RAISE, {LEVEL: True}),
@@ -357,10 +424,10 @@ def test_pipeline_state(case: str, tmp_path: Path) -> None:
 
 def test_late_change_is_found_after_a_recovery(tmp_path: Path) -> None:
     text = """
-w = 1
+w = [1]
 for step in steps:
-    train(w)
-    if step.index == 9: w, session.generation_number = 2, 1
+    train(w[0])
+    if step.index == 9: w[0], session.generation_number = 2, 1
     if step.index == 10: break
 """
     assert run_script(tmp_path, text)[0] == {"w": True}
@@ -376,7 +443,7 @@ def main():
         assert previous() is None
 main()
 """
-    assert run_script(tmp_path, text)[0] == {"x": True}
+    assert run_script(tmp_path, text)[0] == {"x": POSSIBLE}
 
 
 def test_failed_inspection_does_not_stop_the_loop(tmp_path: Path) -> None:
