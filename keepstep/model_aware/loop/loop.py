@@ -151,6 +151,7 @@ class Loop:
         self._replay: deque[TrackedBatch] = deque()
         self._trailing: list[TrackedBatch] = []  # served after the last update, until the loop has ended
         self._start_cursor: dict[str, Any] | None = None
+        self._values_at_interrupt: dict[str, Any] | None = None
         self._clones_batches = False
         self._micro = 0
         self._batches = 0
@@ -215,6 +216,9 @@ class Loop:
     def _recover_and_rewind(self) -> None:
         """Recover if something failed since the last block, and rewind to the step's start."""
         session = self.session
+        if self._values_at_interrupt is not None:
+            session.protected.load_values(self._values_at_interrupt)
+            self._values_at_interrupt = None
         while session.needs_recovery:
             if self.recover() is RecoveryOutcome.REDO:
                 self.progress.rewind_due = True
@@ -504,6 +508,9 @@ class Loop:
     def interrupt(self, outcome: RecoveryOutcome) -> None:
         """Unwind the block with StepInterrupted, after a recovery that did not commit the step."""
         self.progress.rewind_due = outcome is RecoveryOutcome.REDO
+        # The code after the block still runs, and no rewind would undo what it does to the received values.
+        if self.in_block and outcome is RecoveryOutcome.RECEIVED:
+            self._values_at_interrupt = self.session.protected.values(state=False)
         raise StepInterrupted(f"step {self.session.machine.step_count} will be retried ({outcome.value})")
 
     @overhead.SNAPSHOT
