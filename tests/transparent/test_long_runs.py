@@ -13,6 +13,7 @@ from dataclasses import replace
 import pytest
 
 from keepstep.client.job import status_of
+from keepstep.exit_codes import EXIT_RECOVERY_FAILED
 from keepstep.ledger.rundir import RunDirectory
 from tests.support.waiting import wait_until
 from tests.transparent.harness import (
@@ -189,13 +190,14 @@ def test_replacements_and_drills_read_the_files_that_the_rank_holds(tmp_path, ch
     assert outcome.incidents[1]["bit_exact"], outcome.describe()
 
 
-def test_status_names_a_held_file_that_loader_workers_open_again(tmp_path):
+def test_recovery_fails_for_a_held_file_that_loader_workers_open_again(tmp_path):
     plan = [
         replace_files(5, {"tokens.bin": INPUTS["later.bin"]}),
         until_status_names(6, "tokens.bin has changed"),
+        Kill(8),
     ]
     outcome = run_protected(tmp_path, replace(HOLDING, arguments=["40", "reopen"]), plan)
-    assert outcome.exit_code == 0 and not outcome.pending, outcome.describe()
+    assert outcome.exit_code == EXIT_RECOVERY_FAILED and not outcome.pending, outcome.describe()
 
 
 def test_spare_names_a_library_that_differs_only_on_its_node(tmp_path):

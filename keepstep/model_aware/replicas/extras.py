@@ -15,10 +15,11 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
+from keepstep.core.causes import RecoveryFault
 from keepstep.model_aware.replicas.inventory import ReplicaInventory
 from keepstep.model_aware.state import stateful
 from keepstep.model_aware.state.registry import Protected
-from keepstep.model_aware.state.variables import OTHER_VARIABLES
+from keepstep.model_aware.state.variables import LOST_IN_RECOVERY, OTHER_VARIABLES
 from keepstep.worker.tensors import serialization
 from keepstep.worker.tensors.checksums import as_bytes
 from keepstep.worker.tensors.tensor_bytes import device_bytes, extend_read_ahead, host_bytes
@@ -201,7 +202,10 @@ class ReplicatedExtras:
             _, _, _, late, reasons = serialization.from_bytes(own)
             self._late.update(late)
             for reason in reasons:
-                self._protected.inexact.mark(reason)
+                if reason.startswith(LOST_IN_RECOVERY):
+                    self._protected.inexact.mark_wrong(reason, RecoveryFault.HIDDEN_STATE)
+                else:
+                    self._protected.inexact.mark(reason)
 
     def apply(self, own: bytes, base: bytes, restored: Collection[str]) -> dict[str, bool]:
         """Correct state that was copied from a replica with the lost rank's snapshot.

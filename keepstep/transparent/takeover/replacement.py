@@ -148,8 +148,13 @@ class Replacement(StateSource):
     def end_warm_up(self) -> None:
         route = self.record.route
         self._load_history(self.record)
-        if other_inputs := sandbox.input_differences(self._rank, route.held_files).reported:
-            self.mark_inexact(list_reasons(other_inputs, MAX_LISTED))
+        differences = sandbox.input_differences(self._rank, route.held_files)
+        if differences.lost:  # a restart would read the new files too
+            self._session.inexact.mark_wrong(
+                list_reasons(differences.lost, MAX_LISTED), RecoveryFault.HIDDEN_STATE
+            )
+        elif differences.reported:
+            self.mark_inexact(list_reasons(differences.reported, MAX_LISTED))
         journal = SegmentJournal.decode(self.record.journal)
         if lost_output := why_output_is_lost(self.record.outputs, journal):
             self.mark_inexact(lost_output)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.exit_codes import EXIT_RECOVERY_FAILED
 from keepstep.ledger.incidents import read_incidents
 from tests.integration.jobs import assert_identical, run_job
 
@@ -104,7 +105,7 @@ def main():
             optimizer.step()
             optimizer.zero_grad()
             total += loss.item()
-            numpy.round(total)
+            numpy.sqrt(total)
         updates += 1
 
 main()
@@ -135,14 +136,14 @@ def test_generators_shared_with_the_dataset_are_restored(tmp_path: Path) -> None
     assert not re.search("carries state|cannot check", job.worker_log())
 
 
-def test_warning_names_each_value_and_the_incident_is_inexact(tmp_path: Path) -> None:
+def test_warning_names_each_value_and_a_failure_ends_the_job(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(SETUP + UNREGISTERED)
     job = run_job(tmp_path / "run", [str(script)], ranks=2, spares=1, faults=KILL)
-    assert job.status == 0, job.output
+    assert job.status == EXIT_RECOVERY_FAILED, job.output
     named = set(re.findall(r"`(\S+)` carries state", job.output))
     assert named == {"batches", "upcoming", "noise", "curriculum.level"}, job.output
-    assert [incident["bit_exact"] for incident in read_incidents(job.run_dir)] == [False]
+    assert "the training depends on unregistered state" in job.output
 
 
 def test_suggested_fixes_make_recovery_exact(tmp_path: Path) -> None:

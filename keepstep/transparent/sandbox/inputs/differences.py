@@ -30,6 +30,7 @@ class InputDifferences(NamedTuple):
 
     Attributes:
         reported: These make a recovery inexact.
+        lost: Those of `reported` that the rank was still reading at its snapshot. They make a recovery wrong.
         listed: All the others, which the incident lists.
         unverified: Those of `listed` for which only a guess speaks.
         kept: The names of the held files that it gets from the agent, because their paths lead elsewhere now.
@@ -39,6 +40,7 @@ class InputDifferences(NamedTuple):
     listed: Sequence[str] = ()
     unverified: Sequence[str] = ()
     kept: Sequence[str] = ()
+    lost: Sequence[str] = ()
 
 
 class ResumedInputs(NamedTuple):
@@ -58,10 +60,8 @@ class ResumedInputs(NamedTuple):
 def after_warm_up(known: KnownInputs, held_page: bytes = b"{}") -> InputDifferences:
     """Check all inputs. `held_page` is that of the snapshot that is about to be restored."""
     held = decode_files(json.loads(held_page))
-    findings = [
-        *(_unless_opened_again(finding, held) for finding in _setup_findings(known)),
-        *_held_findings(known.check, held),
-    ]
+    of_held = list(_held_findings(known.check, held))
+    findings = [*(_unless_opened_again(finding, held) for finding in _setup_findings(known)), *of_held]
     reported = _descriptions(finding for finding in findings if finding.is_reported)
     unverified = _descriptions(finding for finding in findings if finding.decision.is_unverified)
     listed = _descriptions(finding for finding in findings if finding.is_listed)
@@ -70,6 +70,7 @@ def after_warm_up(known: KnownInputs, held_page: bytes = b"{}") -> InputDifferen
         listed=list(dict.fromkeys([*unverified, *listed])),  # an incident keeps only the first
         unverified=unverified,
         kept=sorted({finding.name for finding in findings if finding.is_kept}),
+        lost=_descriptions(finding for finding in of_held if finding.is_reported),
     )
 
 
