@@ -24,7 +24,7 @@ LOST_IN_RECOVERY = "the training depends on unregistered state: "
 MAX_TEXT_LENGTH = 256
 MAX_TUPLE_LENGTH = 16
 _NUMBERS = frozenset({type(None), bool, int, float})
-_UNCHANGED = "<unchanged>"
+_UNCHANGED = "<unchanged>"  # the key of their labels. One string is much cheaper to serialize than a tuple.
 _UNBOUND = object()
 
 
@@ -72,7 +72,7 @@ class LoopVariables:
         self._locals = [place for place in places.values() if isinstance(place, str)]
         self._from_setup = self._read() or {}
         # A checkpoint is loaded before the loop starts. If training has not changed a variable, an edit counts.
-        unchanged = self._state.get(_UNCHANGED, ())
+        unchanged = self._state.get(_UNCHANGED, "").split(",")
         self._write({label: value for label, value in self._state.items() if label not in unchanged})
 
     def takes(self, value: Any) -> bool:
@@ -89,13 +89,14 @@ class LoopVariables:
                 for label, first in self._from_setup.items()
                 if values.get(label, _UNBOUND) is first
             }
-            self._state = values | {_UNCHANGED: tuple(self._from_setup)}
+            self._state = values | {_UNCHANGED: ",".join(self._from_setup)}
         return self._state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._state = state
         self._write(state)
-        self._from_setup = {label: state[label] for label in state.get(_UNCHANGED, ()) if label in state}
+        unchanged = state.get(_UNCHANGED, "").split(",")
+        self._from_setup = {label: state[label] for label in unchanged if label in state}
 
     def _frame(self) -> FrameType | None:
         frame: FrameType | None = sys._getframe()

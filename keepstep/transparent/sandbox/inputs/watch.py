@@ -232,7 +232,8 @@ class RankInputs:
         """End the rounds, because no replacement will follow."""
         self._stopped.set()
         self._has_committed.set()
-        self._keep_held_files(repeats=False)
+        if self._kept:  # a worker that is still warming up may not speak for its rank
+            self._keep_held_files(repeats=False)
 
     def _keep_held_files(self, *, repeats: bool) -> None:
         """Tell the agent which files to keep open. With `repeats`, it also mends a cleanup or its own restart."""
