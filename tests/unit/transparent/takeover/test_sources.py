@@ -11,6 +11,7 @@ from unittest import mock
 import pytest
 
 from keepstep.checkpoint.manifest import CheckpointError, DamagedError
+from keepstep.core.causes import RecoveryFault
 from keepstep.core.drill_budget import DrillScope
 from keepstep.core.events import RecoveryInexact, RestoreFailed, StateReceived, StorageFailed
 from keepstep.core.types import Attempt, Generation, Lineage, Vote
@@ -21,6 +22,7 @@ from keepstep.transparent.checkpointing import resumption
 from keepstep.transparent.drill import runner
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import CommitRecord, CommitState, RecordCodec, WarmupRoute
+from keepstep.transparent.sandbox.inputs.differences import InputDifferences
 from keepstep.transparent.takeover import replacement
 from keepstep.worker.mirror.rebuild import RebuildError
 from keepstep.worker.session.checkpoint_control import CheckpointControl
@@ -86,6 +88,7 @@ def make_replacement(session, parts, stand_in):
     parts.fetch_newest_record.return_value.data = encoded(1)
     parts.fetch_record.return_value.data = encoded(0)
     parts.after_warm_up.return_value = mock.Mock(reported=(), listed=())
+    parts.sandbox.input_differences.return_value = InputDifferences()
     parts.exceeds_replica.return_value = False
     parts.rebuilder.result = None
     session.announced = Generation(number=1, ranks=(0, 1))
@@ -181,8 +184,15 @@ def test_copy_does_not_count_if_its_generation_has_failed(interrupted, session, 
     assert not session.sent(StateReceived)
 
 
+def test_replacement_that_lacks_a_held_file_is_wrong(make_replacement, session, parts):
+    changed = ["train.bin has changed"]
+    parts.sandbox.input_differences.return_value = InputDifferences(reported=changed, lost=changed)
+    make_replacement().end_warm_up()
+    assert session.inexact.wrong == (RecoveryFault.HIDDEN_STATE, changed[0])
+
+
 def test_replacement_reports_changed_inputs_as_inexact(make_replacement, session, parts):
-    parts.sandbox.input_differences.return_value.reported = ["train.bin has changed"]
+    parts.sandbox.input_differences.return_value = InputDifferences(reported=["train.bin has changed"])
     source = make_replacement()
     session.join()
     source.end_warm_up()
@@ -327,7 +337,7 @@ def test_drill_of_the_warm_up_ends_before_the_restore(make_drill, parts):
     ("changed_inputs", "result"), [([], "failed"), (["train.bin has changed"], "skipped")]
 )
 def test_inexact_restore_fails_a_drill_unless_an_input_has_changed(make_drill, parts, changed_inputs, result):
-    parts.sandbox.input_differences.return_value.reported = changed_inputs
+    parts.sandbox.input_differences.return_value = InputDifferences(reported=changed_inputs)
     source = make_drill()
     source.end_warm_up()
     with pytest.raises(Exited, match=result):
