@@ -12,8 +12,8 @@ JOBS = tuple(itertools.product(("own_loop", "with_trainer", "with_lightning"), (
 EDITS = ("module", "script", "config")
 #: These must cost no step and change no weight.
 HARMLESS = ("rotation", *EDITS, "shm", "tmp", "outage", "hang", "uptime", "preemption")
-#: The status must name these. The weights may differ afterwards, so they come last.
-NAMED = ("upgrade", "data")
+#: The status must name these. The weights may differ after an upgrade, so it comes last.
+NAMED = ("data", "upgrade")
 CHANGES = (*HARMLESS, *NAMED)
 #: The switches of each node's client of the shared storage. See tests/support/shared_storage.
 STORAGES = {
@@ -64,4 +64,6 @@ def draw(seed: int, number: int, rounds: int, changes: Collection[str] = CHANGES
     script, parallel = JOBS[number % len(JOBS)]
     # Each script and each kind of parallelism meets both storages.
     storage = "limited" if number % 4 in (1, 2) else "nfs"
-    return WorldJobPlan(script, parallel, storage, (*shuffled(HARMLESS)[:rounds], *shuffled(NAMED)))
+    harmless = shuffled(HARMLESS)[:rounds]
+    named = sorted(shuffled(NAMED), key=lambda planned: NAMED.index(planned.change))
+    return WorldJobPlan(script, parallel, storage, (*harmless, *named))

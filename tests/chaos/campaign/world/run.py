@@ -20,7 +20,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from keepstep.errors import KeepstepError
-from keepstep.exit_codes import EXIT_USAGE
+from keepstep.exit_codes import EXIT_RECOVERY_FAILED, EXIT_USAGE
 from keepstep.ledger.incidents import read_incidents
 from tests.chaos.campaign.run import LIMIT_S, POLL_S, read_results
 from tests.chaos.campaign.world.allocation import Allocation
@@ -100,6 +100,9 @@ class WorldCampaign:
             self._fault(change, self._rank_apart_from_spare(planned.rank), self._migrate)
             self._fault(change, self._rank_apart_from_spare(planned.rank), self._kill)
             return
+        if change == "data":
+            self._lose_data(self._rank_apart_from_spare(planned.rank))
+            return
         if change == "rotation":
             before = self._until(self._project.own_checkpoints, "a checkpoint of the script")
             self._until(lambda: not before & self._project.own_checkpoints(), "a rotation")
@@ -113,9 +116,7 @@ class WorldCampaign:
             self._project.install_library(version=2)
             self._renew_spare()
             self._await_naming(LIBRARY)
-        elif change == "data":
-            self._project.write_data(seed=2)
-            self._await_naming(TOKENS)
+            self._exact_until = min(self._steps())
         inject = {"outage": self._kill_in_outage, "hang": self._kill_in_hang}.get(change, self._kill)
         self._fault(change, planned.rank, inject)
 
@@ -130,8 +131,6 @@ class WorldCampaign:
         self._until(
             lambda: name in json.dumps({**self._job.status(), "incident": None}), f"the status to name {name}"
         )
-        if self._exact_until is None:
-            self._exact_until = min(self._steps())
 
     # ---- the faults ----
 
@@ -200,6 +199,20 @@ class WorldCampaign:
             self._totals.update(faults=1)
             self._job.close()
         assert self._resume("power cut") == step, self._job.output
+
+    def _lose_data(self, rank: int) -> None:
+        """Kill a rank whose spare can only get the new data. The job must end, and resume once the old data is back."""
+        self._project.write_data(seed=2)
+        self._await_naming(TOKENS)
+        self._totals.update(faults=1)
+        self._kill(rank)
+        assert self._job.process.wait(LIMIT_S) == EXIT_RECOVERY_FAILED, self._job.output
+        [end] = self._job.ledger("end")
+        assert TOKENS in end["reason"] and "unsaved_steps" not in end, end
+        self._job.close()
+        self._project.write_data(seed=1)
+        self._project.undo_edits()
+        self._resume("data")
 
     def _refuse_setting(self) -> None:
         """Launch the stopped job with an edited configuration, and then undo that."""

@@ -8,6 +8,7 @@ import weakref
 import pytest
 import torch
 
+from keepstep.core.causes import RecoveryFault
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors.storages import slots
 from keepstep.worker.tensors import serialization
@@ -69,7 +70,7 @@ def test_write_during_the_transfer_leads_to_a_new_offer():
     job.assert_continues(replacement)
 
 
-def test_write_that_the_guard_misses_is_reported_and_repaired():
+def test_write_that_the_guard_misses_makes_the_recovery_wrong():
     class NudgesLate(Script):
         def after(self, step):
             super().after(step)
@@ -80,11 +81,7 @@ def test_write_that_the_guard_misses_is_reported_and_repaired():
     job.train(4)
     replacement = job.replace()
     assert "optimizer0/params/0" in job.verify(replacement)
-    assert torch.equal(replacement.script.model[0].weight, job.survivor.script.model[0].weight)
-    assert (
-        "optimizer0/params/0"
-        in serialization.from_bytes(job.survivor.tensors.serving.export()[0].values)["volatile"]
-    )
+    assert replacement.session.inexact.wrong.fault is RecoveryFault.LOST_STATE
 
 
 def test_gradients_that_only_the_lost_rank_reads_are_reported():

@@ -17,6 +17,7 @@ def stamps(form):
     return tuple(time.strftime(form, time.localtime(NOW_S - age_s)) for age_s in (80_000, 5))
 
 
+# Some cases depend on the time, so none can be its own test id.
 DETAILS = [
     ("runs/4711/out", "runs/10023/out"),
     ("SEED=4711", "SEED=10023"),
@@ -74,13 +75,13 @@ def launch(environment):
     return LaunchDetails(environment, "/project", time.time_ns())
 
 
-@pytest.mark.parametrize(("old", "new"), DETAILS)
+@pytest.mark.parametrize(("old", "new"), DETAILS, ids=map(str, range(len(DETAILS))))
 def test_details_of_the_launch_are_explained(old, new):
     assert launch(NEW).explain(old, new)
     assert launch(OLD).digest_without(old) == launch(NEW).digest_without(new) is not None
 
 
-@pytest.mark.parametrize(("old", "new"), SETTINGS)
+@pytest.mark.parametrize(("old", "new"), SETTINGS, ids=map(str, range(len(SETTINGS))))
 def test_settings_are_not_explained(old, new):
     assert not launch(NEW).explain(old, new)
     assert launch(NEW).digest_without(new) is None or launch(OLD).digest_without(old) != launch(
