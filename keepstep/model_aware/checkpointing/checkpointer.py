@@ -101,7 +101,7 @@ class Checkpointer:
         except (CheckpointError, WireError) as error:
             control.reject(str(error), damaged=isinstance(error, DamagedError))
         if resized is None:  # a resize changes the result anyway
-            control.reject_if_wrong(session.inexact.wrong)
+            control.reject_if_wrong(session.protected.inexact.wrong)
         # A new rank has only another rank's setup to compare its own with.
         if session.rank < saved_ranks:
             self._refuse_changes()

@@ -430,7 +430,7 @@ class AnswerLog:
 def _notify(exchange: HttpExchange) -> None:
     notices.add(
         f"the script gets more than {LIMITS_TEXT}, from {exchange.server}. A replacement asks for the rest again, and "
-        "its recovery fails unless it gets the same answers. Fetch less in a step, or serve the data as files with an ETag"
+        "its recovery fails if an answer is seen to differ. Fetch less in a step, or serve the data as files with an ETag"
     )
 
 

@@ -264,13 +264,13 @@ def test_an_answer_beyond_the_limit_is_inexact_only_if_it_differs(setup, service
     assert service.address in notices._notices[0]
 
 
-def test_requests_beyond_the_limit_are_inexact(rank, service, monkeypatch):
+def test_requests_beyond_the_limit_are_unverified(rank, service, monkeypatch):
     monkeypatch.setattr(answers, "MAX_EXCHANGES", 2)
     for _ in range(4):
         ask(service)
     rank.replace()
     assert [ask(service) for _ in range(3)] == [b"1", b"2", b"5"]
-    assert "the rank had more than" in rank.inexact[0]
+    assert "the rank had more than" in rank.unverified[0] and not rank.inexact
 
 
 @pytest.mark.parametrize(
