@@ -102,6 +102,8 @@ class Checkpointer:
             control.reject(str(error), damaged=isinstance(error, DamagedError))
         if resized is None:  # a resize changes the result anyway
             control.reject_if_wrong(session.protected.inexact.wrong)
+        # The resume warns of what it lacks, and no later recovery is to blame for that.
+        session.protected.inexact.wrong = None
         # A new rank has only another rank's setup to compare its own with.
         if session.rank < saved_ranks:
             self._refuse_changes()

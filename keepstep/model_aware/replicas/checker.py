@@ -273,9 +273,6 @@ class ReplicaChecker:
 
     def after_load(self) -> None:
         """Call after the state was loaded from a checkpoint."""
-        self._protected.inexact.wrong = (
-            None  # the resume warns of what it lacks. No later recovery is to blame.
-        )
         self._inventory.watch_frozen()
 
     def after_rebuild(self, extras: bytes, encoded_sets: bytes) -> None:

@@ -8,10 +8,11 @@ import torch
 from torch import nn
 
 from keepstep.checkpoint import writer
+from keepstep.core.causes import RecoveryFault
 from keepstep.core.types import Lineage
 from keepstep.ledger import checkpoints
 from keepstep.model_aware.checkpointing.checkpointer import Checkpointer
-from keepstep.model_aware.state.recorder import StateRecorder
+from keepstep.model_aware.state.recorder import StateRecorder, decode_record
 from keepstep.model_aware.state.registry import Protected
 from keepstep.system import host_memory
 from keepstep.system.host_memory import HostMemory
@@ -126,6 +127,20 @@ def test_other_state_is_rejected_with_the_first_difference(tmp_path, change, mes
     second = Rank(tmp_path, "b", objects, objects.pop("per_rank", None))
     with pytest.raises(RejectedError, match=rf"^unfit: .*{message}.*checkpoint\.load"):
         second.checkpointer.resume()
+
+
+def test_part_without_its_record_is_wrong_for_this_resume_only(tmp_path, monkeypatch):
+    first, second = (Rank(tmp_path, name, state()) for name in "ab")
+    first.save()
+    monkeypatch.setattr(second.recorder, "load", lambda payload: lose_record(second.protected, payload))
+    assert second.checkpointer.resume()
+    second.control.reject_if_wrong.assert_called_once_with((RecoveryFault.LOST_STATE, "lost"))
+    assert second.protected.inexact.wrong is None
+
+
+def lose_record(protected, payload):
+    protected.inexact.mark_wrong("lost")
+    return decode_record(payload)
 
 
 def test_corrupt_part_is_rejected_as_damaged(tmp_path):
