@@ -19,6 +19,7 @@ from keepstep.transparent.tensors.serving import interception
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.process.output import print_own
+from keepstep.worker.process.timers import patches as timer_patches
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.store_errors import StoreErrorGuard
 
@@ -96,6 +97,8 @@ def remove_hooks() -> None:
         step_values.uninstall,
         sandbox.stop_recording,
         input_recorder.stop,
+        # Both patch `Thread.start`, and only the later patch can be taken off.
+        timer_patches.ignore_new_threads,
         discovery.stop_searching,
     )
 

@@ -71,6 +71,7 @@ class InputComparison:
         )
         self.by_user: list[InputChange] = []
         self._data_changes: list[InputChange] | None = None
+        self._of_launch: set[str] = set()  # data files that differ only in details of the launch
         self._generated: set[str] = set()  # data of which the saved version came from a job
         before = self._before = History.decode(history)
         visible = [self._path(name) for name, digest in self._saved.files.items() if digest != GENERATED]
@@ -125,7 +126,9 @@ class InputComparison:
     def compare(self, known: KnownInputs, held_page: bytes) -> None:
         """Find the user's changes, once. `held_page` is that of the snapshot."""
         if self._data_changes is None:
-            self._data_changes = self._check.made_by_user(self._changed_data(known, held_page))
+            found = list(self._changed_data(known, held_page))
+            self._of_launch = {change.name for change in found if change.is_incidental}
+            self._data_changes = self._check.made_by_user(found)
             self.by_user = [*self._check.made_by_user(self._changed_settings()[0]), *self._data_changes]
 
     def _changed_data(self, known: KnownInputs, held_page: bytes) -> Iterator[InputChange]:
@@ -193,7 +196,8 @@ class InputComparison:
                 and not any(map(PurePath(path).is_relative_to, named))
             ):
                 self._own_names.add(self._name(path))
-        self._own_names -= {change.name for change in self.by_user}
+        # A launch may write its files so soon after the previous job that their times point to that job.
+        self._own_names -= {change.name for change in self.by_user} | self._of_launch
         return sorted(self._own_names)
 
     def _may_be_saved_state(self, path: str) -> bool:

@@ -38,6 +38,7 @@ _dump_later = unredirected(faulthandler.dump_traceback_later)
 _cancel_dump = unredirected(faulthandler.cancel_dump_traceback_later)
 
 _patches = Patches()
+_thread_patches = Patches()
 
 
 @functools.cache
@@ -48,10 +49,18 @@ def install() -> None:
     _patches.function(signal, "getitimer", _getitimer)
     _patches.function(faulthandler, "dump_traceback_later", _dump_traceback_later)
     _patches.function(faulthandler, "cancel_dump_traceback_later", _cancel_dump_traceback_later)
-    _patches.method(threading.Thread, "start", _start_thread)
+    _thread_patches.method(threading.Thread, "start", _start_thread)
     script_timers.make_timer = lambda name: _Alarm(0.0) if name == _ALARM else None
     if _get_itimer(signal.ITIMER_REAL)[0]:
         _note_alarm()
+
+
+def ignore_new_threads() -> None:
+    """Stop inspecting each thread that starts, once no recovery can hold the process.
+
+    The other patches stay, because the table could otherwise start a timer again that the script has canceled.
+    """
+    _thread_patches.remove()
 
 
 # ---- SIGALRM ------------------------------------------------------------------------------------
