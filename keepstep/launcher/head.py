@@ -627,10 +627,8 @@ def summary(controller: Controller, code: int, head: str, seconds: float) -> str
     count = counted(len(incidents), "incident")
     failed = sum(RECOVERY_FAILED in (incident.get("evidence") or {}) for incident in incidents)
     inexact = sum("inexact_reason" in incident for incident in incidents)
-    doubts = [f"{failed} in which the recovery failed"] * bool(failed) + [f"{inexact} not exact"] * bool(
-        inexact
-    )
-    if doubts:
+    numbers = {"in which the recovery failed": failed, "not exact": inexact}
+    if doubts := [f"{number} {text}" for text, number in numbers.items() if number]:
         count += f" ({', '.join(doubts)})"
     is_bound = lost and any(loss_is_upper_bound(incident.get("evidence") or {}) for incident in incidents)
     what = (

@@ -83,6 +83,8 @@ class TransparentBarrier:
                 self._verifier.verify_if_due()
                 if self._verifier.hold_back_step():
                     continue
+                if point is None:
+                    self._verifier.report_reasons()
             veto = None if point is None else self._retry.barrier_signal(generation.number)
             # A vetoed update gets no snapshot and no mirror's entry, so that no recovery can reach it.
             is_stored = veto is None and record is not None and self._snapshots.store(record, lineage)

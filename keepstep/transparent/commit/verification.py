@@ -91,9 +91,8 @@ class RecoveryVerifier:
             inexact.mark_wrong(f"the script changed {list_names(written)} without the snapshots noticing")
         has_restored = not courses.isdisjoint((Course.RECEIVE, Course.REBUILD))
         generation = session.machine.generation
-        is_migration = (
-            generation is not None and generation.planned
-        )  # its source has checked its own snapshot
+        # A migration's source has checked its own snapshot, in `may_migrate`.
+        is_migration = generation is not None and generation.planned
         if has_restored and not is_migration and (missed := self._script.heap.scan_all()):
             inexact.mark_wrong(f"the snapshots missed a change in {list_reasons(missed, MAX_LISTED)}")
         # These are variables of libraries, of which many are caches.
@@ -107,6 +106,10 @@ class RecoveryVerifier:
         """
         plan = self._session.machine.planned
         return plan is None or self._session.worker not in plan.donors or not self._script.heap.scan_all()
+
+    def report_reasons(self) -> None:
+        """Tell the open incident why it is inexact. Call if no report of a resumption may follow."""
+        report_inexact(self._session, "; ".join(self._session.inexact.reasons()))
 
     def hold_back_step(self) -> bool:
         """Exit if the recovery is wrong, or let the controller judge a repeated step that differs.
@@ -124,7 +127,7 @@ class RecoveryVerifier:
             return False
         if not needs_trial(comparison, has_known_gap=bool(session.inexact.reasons())):
             return False
-        report_inexact(session, "; ".join(session.inexact.reasons()))
+        self.report_reasons()
         session.segment.enter(Phase.WAITING)
         session.link.send(
             StepDiffered(

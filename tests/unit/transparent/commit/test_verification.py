@@ -86,6 +86,14 @@ def test_migration_waits_for_a_snapshot_that_has_missed_no_change(rank, missed):
     rank.parts.migration.before_barrier.assert_called_once_with(restorable=not missed)
 
 
+def test_difference_after_the_last_step_is_reported(rank):
+    rank.step()
+    rank.parts.census.scan.return_value = ["ema"]
+    rank.recover()
+    rank.commits.finish()
+    assert ["ema" in report.reason for report in rank.session.sent(RecoveryInexact)] == [True]
+
+
 def repeat_with(rank, **comparison):
     rank.parts.values.comparison = StepComparison(**comparison)
     rank.parts.values.ended = StepValues(losses=[SiteValue(1, 0.5)])
