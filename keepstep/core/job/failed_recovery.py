@@ -17,7 +17,6 @@ from keepstep.core.job.startup import advance_startup, restart_all_ranks
 from keepstep.core.state.checkpoints import LastSave
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase
-from keepstep.exit_codes import EXIT_RECOVERY_FAILED
 
 
 class FallbackFacts(NamedTuple):
@@ -66,8 +65,7 @@ def choose_fallback(facts: FallbackFacts) -> Fallback:
 def fall_back(state: JobState, why: str, now_s: float) -> None:
     """Handle vacant ranks that no worker will take over, because of `why`."""
     faults = set(state.recovery.faults)
-    if faults:
-        state.recovery.last_exit_code = EXIT_RECOVERY_FAILED
+    state.recovery.use_failed_recovery_code()
     if state.verification.why_unrestorable():
         faults.add(RecoveryFault.SNAPSHOT)
     # A model-aware script starts again from its top only if it was protected, and has lost its state nevertheless.
@@ -144,8 +142,7 @@ def roll_back_if_saved(state: JobState, now_s: float) -> None:
         return
     if state.incident is None:  # late reports of the ranks have closed it
         state.open_incident("complaint", last.reason, now_s, None, None)
-    if state.recovery.faults:
-        state.recovery.last_exit_code = last.exit_code  # a rank that was lost during the save has set its own
+    state.recovery.use_failed_recovery_code()
     if RecoveryFault.HIDDEN_STATE in state.recovery.faults:  # reported during the save
         state.close_incident(now_s, last.resolution)
         state.end(last.exit_code, f"{state.recovery.unrestorable}; {last.outcome.text}", now_s)

@@ -11,6 +11,7 @@ from keepstep.core.causes import RecoveryFault
 from keepstep.core.failure_reports import RESTORE_CRASHED
 from keepstep.core.state.incident import EARLY_WARM_UP, RESTORE_FAILURES, Incident
 from keepstep.core.state.membership import Place
+from keepstep.exit_codes import EXIT_RECOVERY_FAILED
 
 # An hour keeps restart overhead small, and the step count shows that the time was spent training.
 HEALTHY_S = 3600.0
@@ -155,6 +156,11 @@ class RecoveryState:
 
     def script_failed(self, exit_code: int) -> None:
         self.last_exit_code = exit_code
+
+    def use_failed_recovery_code(self) -> None:
+        """If the recovery has failed, have the job's exit code say that, whichever rank was lost last."""
+        if self.faults:
+            self.last_exit_code = EXIT_RECOVERY_FAILED
 
     def dismiss_report(self) -> None:
         self.failure_report = None

@@ -133,12 +133,8 @@ class TimerTable:
         make_timer: Returns a stopped timer for a name that this process lacks, if one can be made.
     """
 
-    def __init__(self) -> None:
-        self.make_timer: Callable[[str], ScriptTimer | None] = lambda name: None
-        self._reset()
-
-    def _reset(self) -> None:
-        """A forked child has none of its parent's timers, and is never held."""
+    def __init__(self, make_timer: Callable[[str], ScriptTimer | None] = lambda name: None) -> None:
+        self.make_timer = make_timer
         self.lock = threading.RLock()
         self.timers: dict[str, ScriptTimer] = {}
         self._unnamed: set[weakref.ref[ScriptTimer]] = set()
@@ -153,6 +149,10 @@ class TimerTable:
         self._poller: threading.Thread | None = None
         self._released_s = -math.inf
         self._commits_at_release = 0
+
+    def _reset(self) -> None:
+        """A forked child has none of its parent's timers, and is never held."""
+        TimerTable.__init__(self, self.make_timer)
 
     def now_s(self) -> float:
         """Return the monotonic time without the holds."""
