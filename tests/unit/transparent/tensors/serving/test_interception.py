@@ -98,7 +98,7 @@ def test_only_functions_that_the_source_writes_with_are_intercepted():
     assert interception.writing_functions(source) == {"add", "clamp_", "sort"}
 
 
-def test_write_that_is_not_intercepted_is_inexact_and_repaired():
+def test_write_that_is_not_intercepted_makes_the_recovery_wrong():
     job = Job(writing_once(lambda script: torch.Tensor.mul_(script.alias, 0.5)), WIDTH)
     job.train(3)
     for rank in job.ranks:
@@ -106,9 +106,8 @@ def test_write_that_is_not_intercepted_is_inexact_and_repaired():
     job.offer()
     replacement = job.warm_up()
     assert not job.receive(replacement).bit_exact
-    assert "had overwritten optimizer0/params/0" in replacement.session.inexact.reasons()[0]
-    assert "copied again" in job.verify(replacement)
-    assert torch.equal(replacement.script.model[0].weight, job.survivor.script.model[0].weight)
+    assert "had overwritten optimizer0/params/0" in replacement.session.inexact.wrong.reason
+    assert "in a way that Keepstep missed" in job.verify(replacement)
 
 
 def test_unseen_write_before_an_intercepted_one_is_learned():
