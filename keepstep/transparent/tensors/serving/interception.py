@@ -41,6 +41,8 @@ _METADATA = """
 _WRITING_CALL = re.compile(rb"\btorch\.(\w+_(?=\()|\w+(?=\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*?\bout\s*=))")
 
 _guarded: dict[int, Callable[[int], None]] = {}  # by `UntypedStorage._cdata`
+#: The keys of all storages whose writes were announced, until a capture clears it.
+written_keys: set[int] = set()
 _patches = Patches()
 
 
@@ -63,6 +65,7 @@ def announce_write(tensor: Any) -> None:
         key = torch._C._storage_id(tensor._local_tensor if isinstance(tensor, DTensor) else tensor)  # type: ignore[attr-defined]
     except (RuntimeError, TypeError):  # it has no storage, or the call is about to be rejected
         return
+    written_keys.add(key)
     if (before_write := _guarded.pop(key, None)) is not None:
         before_write(key)
 

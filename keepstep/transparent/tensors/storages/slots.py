@@ -20,6 +20,7 @@ from typing import cast
 from torch import Tensor, UntypedStorage
 
 from keepstep.transparent.snapshot.large_data.page_guards import MemorySpan, PageGuards
+from keepstep.transparent.tensors.serving.interception import written_keys
 from keepstep.transparent.tensors.storages import memory, pages, readings
 from keepstep.transparent.tensors.storages.embedding_tables import table_storages
 from keepstep.transparent.tensors.storages.pages import PAGE_BYTES, StorageRow
@@ -325,8 +326,11 @@ class Slots:
             map(operator.and_, are_present(versions), has_other_version),
             _have_any(guarded, StorageFlag.UNVERSIONED),
             map(always_read.__contains__, guarded),
+            # A write through a passing alias, such as `.data`, moves no version counter that the heap knows.
+            map(written_keys.__contains__, column(map(self._reached.__getitem__, guarded), "_cdata")),
         )
         suspects = where(guarded, map(any, zip(*reasons, strict=True)))
+        written_keys.clear()
         assign(guarded, "sample", samples)
         return suspects
 

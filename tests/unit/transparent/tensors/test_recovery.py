@@ -134,6 +134,24 @@ def test_missed_write_to_a_constant_is_reported():
     assert "without the snapshots noticing" in job.verify(replacement)
 
 
+def test_few_elements_written_through_data_reach_the_snapshot(monkeypatch):
+    monkeypatch.setattr(slots.PageGuards, "check", lambda self, spans: (set(), set()))  # as under seccomp
+
+    class Relabels(Script):
+        def build(self):
+            self.held["table"] = torch.ones(1 << 22)
+            return super().build()
+
+        def after(self, step):
+            if step == 4:
+                self.held["table"].data[3_000_001] = 0
+            super().after(step)
+
+    job = Job(Relabels)
+    job.train(6)
+    assert job.replace().script.held["table"][3_000_001] == 0
+
+
 def test_average_beyond_the_budget_comes_from_the_replica(monkeypatch):
     monkeypatch.setattr(slots, "INLINE_BYTES", 1 << 20)
     job = assert_recovers(scripts.KeepsAverage, LARGE)
