@@ -75,7 +75,7 @@ class WarmupRoute:
 
     Attributes:
         setup_results: The results of the collectives before the first commit point.
-        answers: The answers to the HTTP requests of the setup and of the waypoints. No checkpoint holds them.
+        answers: The answers to the HTTP requests of the setup and of the waypoints. A checkpoint has those of queues.
         files: The sandbox's encoded `History`: which files the job had created by then, and what it has read.
         inputs: The encoded `SetupInputs` that are in effect, if the job saves checkpoints.
         held_files: The versions of the files that the rank has open or mapped now, as JSON.

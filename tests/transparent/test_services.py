@@ -98,6 +98,23 @@ def test_a_recovery_fails_without_an_answer_that_was_too_large(tmp_path, service
     assert outcome.exit_code == EXIT_RECOVERY_FAILED, outcome.describe()
 
 
+def test_a_resume_takes_nothing_from_a_queue(tmp_path, service, port):
+    arguments = [service.url, str(port), "work"]
+    job = JobDescription("services.py", arguments, options=NO_DRILLS, checkpoints=tmp_path / "saved")
+    baseline = run_baseline(tmp_path / "baseline", job)
+    restart_queues(service)
+    outcome = None
+    for name, plan in (
+        ("first", [Stop(4, number=signal.SIGTERM)]),
+        ("second", [Stop(9, number=signal.SIGTERM)]),
+        ("third", []),
+    ):
+        outcome = run_protected(tmp_path / name, job, plan, after=outcome)
+
+    assert outcome.exit_code == 0, outcome.describe()
+    assert outcome.weights(1, "step")[-1] == baseline.weights(1, "step")[-1]
+
+
 def test_a_resumed_rank_records_its_own_answers(tmp_path, service, port):
     service.routes["/register"] = lambda: (200, {}, b"only for this job")
     arguments = [service.url, str(port), "register", "work", "long"]

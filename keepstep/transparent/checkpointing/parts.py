@@ -18,6 +18,7 @@ from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.checkpointing import header as headers
 from keepstep.transparent.checkpointing.identity import ScriptIdentity
 from keepstep.transparent.records import CommitRecord, RecordCodec
+from keepstep.transparent.sandbox.network.exchanges import queue_answers
 from keepstep.transparent.tensors.serving.served_state import HELD, ServedTensors
 from keepstep.transparent.tensors.storages import pages
 from keepstep.transparent.tensors.storages.slots import StorageFlag
@@ -47,8 +48,7 @@ class StagedRank:
         except UntrustedError as error:
             raise CheckpointError(str(error)) from None
         # The header has the identity too, with the secrets among the arguments concealed.
-        # A service's answers may be secret, and a later job asks for its own.
-        route = replace(self.record.route, answers=b"")
+        route = replace(self.record.route, answers=queue_answers(self.record.route.answers))
         chunks = record_codec(key, self.rank).encode(replace(self.record, route=route, identity=b""))
         record = b"".join(chunk.data for chunk in chunks)
         blobs = {headers.RECORD: record, headers.VALUES: self.values}

@@ -3,6 +3,7 @@
     Answers of                   Are stored                                Go to
     The setup and the waypoints  In the route of each record               Warm-ups
     The setup's first requests   Also in the history that the agents keep  Warm-ups that have no record yet
+    Those of them from a queue   Also in checkpoints                       The warm-up of a resume
     The current step segment     In a journal behind the committed record  A replacement's repeated step
     A drill's steps              In the drill's case                       That drill
 
@@ -196,6 +197,8 @@ class AnswerLog:
         self._ended: list[HttpExchange] = []
         # The exchanges that `extend_route` has just added, if some look like credentials, and the route before them.
         self._undecided: tuple[bytes, list[HttpExchange]] | None = None
+        # By endpoint, the checksum of an answer in the route that is not known to come from a queue.
+        self._route_checksums: dict[str, int] = {}
 
     # ---- a rank ---------------------------------------------------------------------------------
 
@@ -240,6 +243,28 @@ class AnswerLog:
                 self.route, exchanges = self._undecided
                 self._undecided = None
                 self._add_to_route(exchanges, recurring={exchange.endpoint for exchange in self._ended})
+            self._mark_queues()
+
+    def _mark_queues(self) -> None:
+        """Find the endpoints that have given the segment's requests other answers than the same ones in the route."""
+        queues = {
+            new.endpoint
+            for new in self._ended
+            if new.is_usual
+            and new.state is AnswerState.KEPT
+            and self._route_checksums.get(new.endpoint, new.answer_checksum) != new.answer_checksum
+        }
+        if queues:
+            exchanges = decode_page(self.route)
+            for old in exchanges:
+                old.is_from_queue |= old.endpoint in queues
+            self._set_route(exchanges)
+
+    def _set_route(self, exchanges: Sequence[HttpExchange]) -> None:
+        self.route = encode_page(exchanges)
+        self._route_checksums = {
+            old.endpoint: old.answer_checksum for old in exchanges if not old.is_from_queue
+        }
 
     def extend_route(self) -> None:
         """Keep the answers of the segment that has ended, because warm-ups will run it."""
@@ -264,7 +289,7 @@ class AnswerLog:
                 kept.append(exchange)
                 room_bytes -= len(exchange.answer)
         if kept:
-            self.route += encode_page(kept)
+            self._set_route([*decode_page(self.route), *kept])
 
     def first_answers(self) -> str:
         """Return the start of `route` as text, for the requests that precede `init_process_group`."""
@@ -290,11 +315,15 @@ class AnswerLog:
         self._pid = os.getpid()
 
     def load_route(self, route: bytes) -> None:
-        """Give a warm-up all its answers. A rank that resumes from a checkpoint has none, and goes on recording."""
+        """Give a warm-up all its answers. A rank that resumes from a checkpoint also records those that it lacks."""
+        recorded = decode_page(route)
         with self.lock:
             if self._replay is not None:
                 self._fetch_first = None
-                self._replay.recorded = decode_page(route)
+                self._replay.recorded = recorded
+            elif recorded:
+                self._set_route(recorded)
+                self._replay = AnswerReplay(ReplayPurpose.WARM_UP, recorded, WarmUpAnswers().reports())
 
     def end_warm_up(self) -> WarmUpAnswers:
         """Call before the restore, whose loaders need real data."""
@@ -316,7 +345,7 @@ class AnswerLog:
         with self.lock:
             self.start_recording()
             self._is_in_setup = False
-            self.route = route
+            self._set_route(decode_page(route))
             self._pages = list(pages)
             inherited = decode_page(b"".join(pages))
             self._exchanges = {old.number: old for old in inherited if old.number is not None}

@@ -48,6 +48,7 @@ class HttpExchange:
         endpoint: The request's `endpoint_key`.
         checksum: That of its query and body, once it is sent.
         is_usual: Whether its process has sent exactly this in an earlier segment, and nothing else to its endpoint.
+        is_from_queue: Whether the same request has had another answer in a later step, so that each answer is work.
         is_download: Whether its folder held only files, as far as the process knew after the answer.
         version: The answer's ETag or time of modification.
         answer_checksum: That of the answer's status, and of as much of its body as the script has read.
@@ -60,6 +61,7 @@ class HttpExchange:
     endpoint: str
     checksum: int = 0
     is_usual: bool = False
+    is_from_queue: bool = False
     is_download: bool = False
     state: AnswerState = AnswerState.AWAITED
     status: int = 0
@@ -68,8 +70,8 @@ class HttpExchange:
     answer: bytes = b""
 
     def encode(self) -> bytes:
-        """Return one frame. Frames can be concatenated."""
-        fields = json.dumps([getattr(self, name) for name in _ENCODED_FIELDS]).encode()
+        """Return one frame. Frames can be concatenated. Checkpoints store them, so the fields keep their names."""
+        fields = json.dumps({name: getattr(self, name) for name in _ENCODED_FIELDS}).encode()
         return _FRAME.pack(len(fields), len(self.answer)) + fields + self.answer
 
     def without_answer(self, state: AnswerState) -> HttpExchange:
@@ -107,12 +109,21 @@ def decode_page(data: bytes) -> list[HttpExchange]:
     while at < len(data):
         fields_bytes, answer_bytes = _FRAME.unpack_from(data, at)
         start = at + _FRAME.size
-        fields = dict(zip(_ENCODED_FIELDS, json.loads(data[start : start + fields_bytes]), strict=True))
+        fields = json.loads(data[start : start + fields_bytes])
         at = start + fields_bytes + answer_bytes
         fields["state"] = AnswerState(fields["state"])
         exchange = HttpExchange(**fields, answer=data[at - answer_bytes : at])
         exchanges[exchange if exchange.number is None else exchange.number] = exchange
     return [exchange for exchange in exchanges.values() if exchange.state is not AnswerState.FAILED]
+
+
+def queue_answers(page: bytes) -> bytes:
+    """Return the part of a warm-up's answers that a checkpoint keeps.
+
+    A later job must introduce itself to its services, so it sends its other requests again. But it would discard
+    whatever its warm-up took from a queue.
+    """
+    return encode_page(old for old in decode_page(page) if old.is_from_queue and old.answer)
 
 
 class ReplayPurpose(enum.Enum):
