@@ -10,7 +10,7 @@ import hashlib
 import math
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from keepstep.core.text import counted, name_ranks
@@ -60,6 +60,7 @@ class StepComparison:
     gradient_difference: float | None = None
     is_truncated: bool = False
     has_new_samples: bool = False  # from an inference engine
+    reread_differs: bool = False  # a restored loader has not repeated the batches before the step
 
 
 def compare_attempts(first: StepValues, repeated: StepValues) -> StepComparison | None:
@@ -112,6 +113,15 @@ def differs_clearly(result: StepComparison) -> bool:
     )
 
 
+def with_other_batches(result: StepComparison | None) -> StepComparison:
+    """Add that a loader has not repeated its earlier batches, unless the step shows that it continues rightly."""
+    result = result or StepComparison()
+    has_same_loss = result.loss_difference is not None and result.loss_difference <= SAME_DATA_LIMIT
+    if has_same_loss or result.batches_differ is False:
+        return result
+    return replace(result, batches_differ=True, reread_differs=True)
+
+
 def needs_trial(result: StepComparison, *, has_known_gap: bool) -> bool:
     """Return whether the controller must judge a rank's result before the step commits.
 
@@ -120,10 +130,10 @@ def needs_trial(result: StepComparison, *, has_known_gap: bool) -> bool:
     return differs_clearly(result) or (has_known_gap and (result.loss_difference or 0.0) > SAME_DATA_LIMIT)
 
 
-def digest_of_attempt(values: StepValues) -> str:
+def digest_of_attempt(values: StepValues, reread_checksums: Sequence[int] = ()) -> str:
     """Return a digest that is equal for two attempts only if all their values are."""
     numbers = [value for _, value in (*values.batches, *values.losses)]
-    return hashlib.sha256(repr([*numbers, *values.gradients]).encode()).hexdigest()[:16]
+    return hashlib.sha256(repr([*numbers, *values.gradients, *reread_checksums]).encode()).hexdigest()[:16]
 
 
 def describe_difference(result: StepComparison) -> str:

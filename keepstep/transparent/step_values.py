@@ -98,6 +98,8 @@ class StepRecorder:
         self._session = session
         with self._tolerating_errors():
             attempt = self._begin(session.machine.lineage.digest, is_repeated=is_repeated)
+            # A successor must not take the result of a doubtful loader for the lost rank's.
+            attempt.is_sealed = bool(session.inexact.other_batches)
             assert session.rank is not None
             if is_repeated and (
                 data := session.link.fetch(

@@ -199,7 +199,7 @@ def serve_and_fingerprint() -> None:
     sender, tensors = ModelAwareMigrationSource(session), protected.tensors()
     sender.begin(1)
     with control.count() as counters:
-        sender.offer_state(None, 0)
+        sender.offer_state()
     assert counters.host_copies == 0
 
     control.configure(copy_ms=5)

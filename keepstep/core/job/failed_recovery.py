@@ -12,11 +12,17 @@ from keepstep.core.causes import RecoveryFault
 from keepstep.core.job.checkpointing.last_save import can_save, save_first
 from keepstep.core.job.launch.sizes import smaller_size
 from keepstep.core.job.protection.restart_budget import may_restart_all, why_no_budget, why_no_restart
-from keepstep.core.job.protection.self_checks import count_lost_steps, why_not_recovered, why_unrecoverable
+from keepstep.core.job.protection.self_checks import (
+    count_lost_steps,
+    protection,
+    why_not_recovered,
+    why_unrecoverable,
+)
 from keepstep.core.job.startup import advance_startup, restart_all_ranks
 from keepstep.core.state.checkpoints import LastSave
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase
+from keepstep.exit_codes import EXIT_RECOVERY_FAILED
 
 
 class FallbackFacts(NamedTuple):
@@ -123,6 +129,8 @@ def _describe_choices(state: JobState, fallback: Fallback, now_s: float) -> str:
 def restart_after_saving(state: JobState, reason: str, why: str, now_s: float) -> None:
     """Restart all ranks although they are alive. `why` says why no further generation is tried."""
     count_lost_steps(state)
+    if protection(state).on:
+        state.recovery.last_exit_code = EXIT_RECOVERY_FAILED
     last = LastSave(
         exit_code=state.recovery.last_exit_code or 1,
         reason=f"{reason}; {why_not_recovered(state, why)}",

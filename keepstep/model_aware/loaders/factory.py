@@ -46,6 +46,7 @@ def cursor_for(session: ModelAwareSession, loader: Any, epochs: int | None) -> D
         epochs,
         log=session.log,
         on_inexact=on_inexact,
+        on_other_batch=lambda checksum: session.inexact.other_batches.append(checksum),
         is_warming_up=lambda: session.warming_up,
         registered=[*session.protected.others.items(), *session.protected.per_rank.items()],
     )
@@ -57,6 +58,7 @@ def make_cursor(
     *,
     log: Callable[[str], None],
     on_inexact: Callable[[str], None],
+    on_other_batch: Callable[[int], None] = lambda checksum: None,
     is_warming_up: Callable[[], bool] = lambda: False,
     registered: Iterable[tuple[str, Any]] = (),
 ) -> DataCursor:
@@ -65,6 +67,7 @@ def make_cursor(
     Args:
         log: Receives warnings.
         on_inexact: Receives the reason when a restored position could not be verified.
+        on_other_batch: Then also receives the checksum of a stream's batches, if they are known to differ.
         is_warming_up: Whether this process is a spare that runs steps without peers.
         registered: The names and objects given to `run.protect`.
 
@@ -85,7 +88,9 @@ def make_cursor(
             # A retry rewinds registered state, so a pipeline that changes it has to load its batches again.
             inner.replayable = PipelineGenerators(base).reached.isdisjoint(id(one) for _, one in registered)
     else:
-        inner = StreamCursor(base, epochs, log=log, on_inexact=on_inexact, set_epoch=set_epoch)
+        inner = StreamCursor(
+            base, epochs, log=log, on_inexact=on_inexact, on_other_batch=on_other_batch, set_epoch=set_epoch
+        )
         _check_not_registered([loader, *inner.source.stateful], registered)
     if is_dispatcher:
         return DispatchCursor(loader, epochs, inner, on_inexact=on_inexact, is_warming_up=is_warming_up)

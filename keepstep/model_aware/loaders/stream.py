@@ -38,6 +38,7 @@ class StreamCursor(DataCursor):
     Args:
         log: Receives warnings.
         on_inexact: Receives the reason when a restored position could not be verified.
+        on_other_batch: Then also receives the checksum of the batches, if they are known to differ.
         set_epoch: Called before each epoch. Defaults to `epoch_setter(loader)`.
 
     Raises:
@@ -51,6 +52,7 @@ class StreamCursor(DataCursor):
         *,
         log: Callable[[str], None],
         on_inexact: Callable[[str], None],
+        on_other_batch: Callable[[int], None],
         set_epoch: Callable[[int], None] | None = None,
     ) -> None:
         self.loader = loader
@@ -60,7 +62,9 @@ class StreamCursor(DataCursor):
         self.generators = self.source.generators
         # A wrapped Accelerate loader sets end_of_dataloader as a side effect of fetching.
         self.replayable = not any(map(is_prepared, self.source.components))
-        self._log, self._on_inexact = log, on_inexact
+        self._log = log
+        self._on_inexact = on_inexact
+        self._on_other_batch = on_other_batch
         self._set_epoch = set_epoch or epoch_setter(loader)
         loaders = list(filter(is_torch_loader, self.source.components))
         # The verified batches must include one from every worker.
@@ -182,6 +186,7 @@ class StreamCursor(DataCursor):
             )
             self._rewind(state, state["origin"], state["snapshot"])
             self._skip_to(state["batch"])
+            self._on_other_batch(self._checksum.value)
         elif self._checksum.opaque:
             self._on_inexact(f"the data position is unverified: cannot compare a {self._checksum.opaque}")
         self.source.keep_attributes(state["varying"])

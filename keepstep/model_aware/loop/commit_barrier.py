@@ -215,9 +215,7 @@ class CommitBarrier:
                     if self._exchange.offers:
                         self._exchange.withdraw()
                     if self._migration_source.active:
-                        self._migration_source.after_barrier(
-                            passed, self._recorder, self._progress.final_barriers
-                        )
+                        self._migration_source.after_barrier(passed, self._recorder)
                     session.groups.set_state(place=ScriptPlace.AFTER_BARRIER)
                     if self._faults.ordered:
                         self._faults.at("after_gate")

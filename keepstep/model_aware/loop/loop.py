@@ -15,6 +15,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
+from keepstep.core.repeated_step import StepValues, with_other_batches
 from keepstep.core.worker.events import BlockEnded, ServeState, UpdateTorn
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.model_aware.checkpointing.checkpointer import Checkpointer
@@ -47,6 +48,7 @@ from keepstep.worker.process.timers.table import script_timers
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery.recovery_steps import report_resumed
+from keepstep.worker.session.recovery.step_trial import StepTrialClient
 from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.session import Released
 from keepstep.worker.session.state_report import FINGERPRINT_STEP, is_due
@@ -61,8 +63,7 @@ _BLOCK_ENDED = BlockEnded()
 TORN = "a failure interrupted the collectives of an update"
 LATE_CHANGE = (
     "this rank's own state changes between optimizer.step() and the next step. If the rank fails in that interval, "
-    "one step's change can be lost and the incident is not marked bit-exact. Where possible, make the change "
-    "before optimizer.step()."
+    "the job may have to roll back. Where possible, make the change before optimizer.step()."
 )
 
 
@@ -104,6 +105,7 @@ class Loop:
             cursor=cursor,
         )
         ScriptInterrupter(session, self._weight_checker.are_unchanged).install()
+        self._trial = StepTrialClient(session)
         self._guard = UpdateGuard(session, self.mirror)
         self.recovery = Recovery(
             session,
@@ -115,7 +117,9 @@ class Loop:
             migration_source=migration_source,
             rebuilding=ModelAwareRebuilder(session, self.mirror, self.recorder, faults, self.set_position),
         )
-        migration_target = ModelAwareMigrationTarget(session, self.recorder, faults, self.set_position)
+        migration_target = ModelAwareMigrationTarget(
+            session, self.recorder, self.exchange.replicas, faults, self.set_position
+        )
         self.warmup = Warmup(
             session,
             self,
@@ -193,6 +197,9 @@ class Loop:
         while True:
             session.segment.enter(Phase.BETWEEN)
             self._recover_and_rewind()
+            if session.inexact.other_batches:
+                self._hold_back_step()
+                continue  # a rank may have failed meanwhile
             if self._guard.zero.due and not self._repeat_broadcasts():
                 continue
             if self._just_promoted:  # the rank's state is restored, and no step has run yet
@@ -233,11 +240,22 @@ class Loop:
                 self._fetch_again()
             self._replay = deque(self._served)
         if self._replay:
-            self._offer(self._start_cursor)
+            self._offer()
+
+    def _hold_back_step(self) -> None:
+        """Have the controller find out whether a stream that has not repeated its batches is random.
+
+        This must precede the step's record, which would replace the lost rank's checksum with this worker's.
+        """
+        generation = self.session.machine.generation
+        if generation is None or generation.fresh:  # a resume has warned about it
+            self.session.inexact.other_batches.clear()
+        else:
+            self._trial.await_acceptance(with_other_batches(None), StepValues())
 
     def _repeat_broadcasts(self) -> bool:
         """Refresh the parameters that other ranks own. Returns False if a failure interrupted that."""
-        self._offer(self._start_cursor if self._served else self._position())
+        self._offer()
         self.exchange.await_copies()
         self._weight_checker.forget()
         with contextlib.suppress(StepInterrupted):
@@ -325,9 +343,9 @@ class Loop:
         session, machine = self.session, self.session.machine
         cursor = self._start_cursor = self._position()
         if session.serving is not None:
-            self._offer(cursor)
+            self._offer()
         if self._migration_source.active:
-            self._migration_source.offer_state(cursor, self.progress.final_barriers)
+            self._migration_source.offer_state()
         if self._faults.ordered:
             self._faults.at("between")
         with read_ahead(self.recorder.read_tensors().values() if session.device_type == "cuda" else ()):
@@ -357,7 +375,8 @@ class Loop:
 
     def _serve_as_donor(self, action: ServeState) -> None:
         """Offer the state as of the start of the current step. Used by a donor, which runs no more steps."""
-        self.exchange.offer(action, *self._rewind_for_good())
+        self._rewind_for_good()
+        self.exchange.offer(action)
 
     def _rewind_for_good(self) -> tuple[dict[str, Any] | None, int]:
         """Restore the start of a step that will not be retried. Returns its cursor and final barrier count."""
@@ -367,11 +386,11 @@ class Loop:
         rng.restore(self.recorder.start_rng)
         return self._start_cursor, self.progress.final_barriers
 
-    def _offer(self, cursor: dict[str, Any] | None) -> None:
+    def _offer(self) -> None:
         session = self.session
         if session.serving is not None:
             action, session.serving = session.serving, None
-            self.exchange.offer(action, cursor, self.progress.final_barriers)
+            self.exchange.offer(action)
 
     def set_position(
         self, step: int, cursor: dict[str, Any] | None, final_barriers: int, *, own: bool
@@ -589,7 +608,7 @@ class Loop:
         self._served.clear()
         self._replay.clear()
         self.barrier.passed = False
-        self._offer(self._position())
+        self._offer()
         if self._guard.zero.due:
             self._repeat_broadcasts()  # the barrier below recovers from a failure
         self.mirror.begin_step()
@@ -637,7 +656,7 @@ class Loop:
             if session.needs_recovery:
                 self.recover()
             elif session.serving is not None:
-                self._offer(self._position())
+                self._offer()
                 self.exchange.await_copies()
             else:
                 self._repeat_broadcasts()

@@ -13,6 +13,7 @@ from keepstep.model_aware.mirroring.values import RankValues, predict
 from keepstep.model_aware.recovery.state_sync import SetPosition
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.recorder import StateRecorder, is_incomplete
+from keepstep.model_aware.state.variables import OTHER_VARIABLES
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.mirror.rebuild import extras, reachable
 from keepstep.worker.mirror.shard.codec import CODEC
@@ -64,7 +65,7 @@ class ModelAwareRebuilder:
         self._lookup.before_vote()
 
     def after_vote(self) -> None:
-        """Withhold the bit-exact label if a rebuilt rank may have deviated from its log, as this one did."""
+        """Fail the recovery if this rank has deviated from its log, because a rebuilt rank has run the same code."""
         session, plan = self._session, self._session.machine.recovery_plan
         if plan is None:
             return
@@ -72,7 +73,8 @@ class ModelAwareRebuilder:
             self._lookup.close()
         keeps, inexact_reason = plan.courses[session.worker] is Course.KEEP, self._mirror.inexact_reason
         if keeps and inexact_reason and Course.REBUILD in plan.courses.values():
-            session.protected.inexact.mark(inexact_reason, once=True)
+            session.inexact.mark_wrong(inexact_reason)
+            fail_if_wrong(session, has_trained=True)
 
     def rebuild(self, action: RebuildState) -> TransferResult:
         """Restore the rank at the plan's step. Raises ProtectionError and the errors of agents."""
@@ -131,8 +133,12 @@ class ModelAwareRebuilder:
             self._lookup.reject(lineage)
             raise ProtectionError(f"no rank has the registered values of step {lineage.step}")
         values, uncertain = found
-        if uncertain:
-            self._session.protected.inexact.mark(UNCERTAIN.format(names=list_names(uncertain)), once=True)
+        reason = UNCERTAIN.format(names=list_names(uncertain))
+        # A variable such as a running loss must not fail a recovery.
+        if set(uncertain) - {OTHER_VARIABLES}:
+            self._session.inexact.mark_wrong(reason)
+        elif uncertain:
+            self._session.inexact.mark(reason, once=True)
         return values
 
     def _find_values(self, reader: MirrorReader, lineage: Lineage) -> tuple[RankValues, list[str]] | None:

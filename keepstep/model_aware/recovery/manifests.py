@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
-from keepstep.worker.tensors import rng, serialization
+from keepstep.worker.tensors import serialization
 from keepstep.worker.tensors.buffers import view
 from keepstep.worker.tensors.checksum import checksum
 from keepstep.worker.tensors.fingerprint import device_checksums
@@ -22,8 +22,6 @@ if TYPE_CHECKING:
 
 def build_manifest(
     session: ModelAwareSession,
-    cursor: dict[str, Any] | None,
-    final_barriers: int,
     *,
     tensors: Mapping[str, Tensor] | None = None,
     extra: Mapping[str, Any] | None = None,
@@ -38,9 +36,6 @@ def build_manifest(
     content = {
         "values": session.protected.values(),
         "modes": session.protected.modes.snapshot(),
-        "cursor": cursor,
-        "closed": final_barriers,
-        "rng": rng.capture(),
         **(extra or {}),
     }
     manifest = TransferManifest(

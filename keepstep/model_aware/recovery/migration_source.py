@@ -18,6 +18,7 @@ from keepstep.core.scheduling.precopy import reason_to_skip
 from keepstep.core.worker.events import PlanDue
 from keepstep.model_aware.recovery.manifests import build_manifest, state_checksums
 from keepstep.model_aware.state.gradients import gradients_of
+from keepstep.model_aware.state.variables import why_unrestorable
 from keepstep.worker.process import overhead
 from keepstep.worker.session.recovery.device_transfer import uses_nccl
 from keepstep.worker.session.recovery.recovery_steps import all_sources_ready
@@ -86,17 +87,19 @@ class ModelAwareMigrationSource:
 
     # ---- training thread ------------------------------------------------------------------------
 
-    def offer_state(self, cursor: dict[str, Any] | None, final_barriers: int) -> None:
+    def offer_state(self) -> None:
         """Offer the state from the start of a step until its update."""
         assert self._server is not None
         planned = self._session.machine.planned is not None
         self._withdraw(self._keys.state)
         if (planned and not self._forced) or self._server.awaited(self._keys.state):
             session, skip = self._session, self._reason_to_skip()
-            extra = {"skip": skip or "", "workload": dataclasses.asdict(session.segment.workload)}
-            manifest, buffers = build_manifest(
-                session, cursor, final_barriers, tensors={} if skip else None, extra=extra
-            )
+            extra = {
+                "skip": skip or "",
+                "workload": dataclasses.asdict(session.segment.workload),
+                "unrestorable": why_unrestorable(session.inexact.reasons()),
+            }
+            manifest, buffers = build_manifest(session, tensors={} if skip else None, extra=extra)
             self._offer(self._keys.state, manifest, buffers)
 
     def _reason_to_skip(self) -> str | None:
@@ -133,7 +136,7 @@ class ModelAwareMigrationSource:
             with self._reported:
                 clock.wait_for(self._reported, lambda: self._held_step == step or self._forced, COPY_WAIT_S)
 
-    def after_barrier(self, passed: int, recorder: StateRecorder, final_barriers: int) -> None:
+    def after_barrier(self, passed: int, recorder: StateRecorder) -> None:
         """Withdraw the state before the update, and offer the gradients if the ranks switch.
 
         `passed` is the barrier's result. It equals the plan's number if the switch happens at the end of this
@@ -149,8 +152,6 @@ class ModelAwareMigrationSource:
         self._recorder = recorder
         manifest, buffers = build_manifest(
             session,
-            None,
-            final_barriers,
             tensors=gradients,
             extra={
                 "buffers": recorder.own_buffers(),
@@ -169,7 +170,7 @@ class ModelAwareMigrationSource:
             "sums": state_checksums(self._session),
             "record": self._recorder.payload if self._recorder else b"",
         }
-        manifest, _ = build_manifest(self._session, None, 0, tensors={}, extra=extra)
+        manifest, _ = build_manifest(self._session, tensors={}, extra=extra)
         self._offer(self._keys.checksums, manifest, [])
 
     def end(self) -> None:

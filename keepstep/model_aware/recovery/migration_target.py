@@ -15,6 +15,7 @@ import torch.distributed as dist
 
 from keepstep import clock
 from keepstep.core.actions import Prepare
+from keepstep.core.causes import RecoveryFault
 from keepstep.core.events import MigrationTargetReady, StateReceived
 from keepstep.core.timeouts import Workload
 from keepstep.core.types import Lineage
@@ -23,6 +24,7 @@ from keepstep.errors import KeepstepError, ProtectionError, WireError
 from keepstep.model_aware.recovery.manifests import state_checksums
 from keepstep.model_aware.recovery.migration_source import MigrationKeys
 from keepstep.model_aware.recovery.state_sync import SetPosition, copy_in_place, load_shared_values
+from keepstep.model_aware.replicas.checker import ReplicaChecker
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.gradients import fit_gradients
 from keepstep.model_aware.state.recorder import StateRecorder
@@ -33,6 +35,7 @@ from keepstep.wire.transport.tls import TlsFiles
 from keepstep.worker.process import priority
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.recovery.fetch import fetch_record
+from keepstep.worker.session.recovery.recovery_steps import exit_unrestored, fail_if_wrong
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import rng, serialization
 from keepstep.worker.transfer import (
@@ -62,10 +65,16 @@ class ModelAwareMigrationTarget:
     """Follows one source until the switch. Runs entirely on the training thread."""
 
     def __init__(
-        self, session: ModelAwareSession, recorder: StateRecorder, faults: Faults, set_position: SetPosition
+        self,
+        session: ModelAwareSession,
+        recorder: StateRecorder,
+        replicas: ReplicaChecker,
+        faults: Faults,
+        set_position: SetPosition,
     ) -> None:
         self._session = session
         self._recorder = recorder
+        self._replicas = replicas
         self._faults = faults
         self._set_position = set_position
         self._prepare: Prepare | None = None  # the migration in progress
@@ -149,6 +158,9 @@ class ModelAwareMigrationTarget:
         # The first offer may be for a step that is nearly over. Later offers arrive as their step begins.
         fresh, self._seen, self._held = self._seen >= 0, manifest.step, None
         content = serialization.from_bytes(manifest.values)
+        if reason := content["unrestorable"]:
+            assert self._prepare is not None
+            exit_unrestored(session, self._prepare.rank, reason, RecoveryFault.HIDDEN_STATE)
         session.segment.workload = Workload(**content["workload"])
         if content["skip"]:
             self._skip(content["skip"])
@@ -306,6 +318,8 @@ class ModelAwareMigrationTarget:
         if content is None or not session.machine.has_state:
             return
         record = self._recorder.load(content["record"])
+        self._replicas.after_migration(record["annex"])
+        fail_if_wrong(session, has_trained=False)  # a forced switch may not have waited for a copy
         self._set_position(session.machine.step_count, record["cursor"], record["closed"], own=True)
         rng.restore(record["rng"])
         session.segment.step = session.machine.step_count

@@ -12,7 +12,8 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
-from keepstep.core.types import Generation, Vote
+from keepstep.core.causes import RecoveryFault
+from keepstep.core.types import Course, Generation, Vote
 from keepstep.core.worker.events import (
     ApplyUpdate,
     CastVote,
@@ -31,6 +32,7 @@ from keepstep.model_aware.recovery.eager_setup import EagerSetup
 from keepstep.model_aware.recovery.migration_source import ModelAwareMigrationSource
 from keepstep.model_aware.replicas.checker import ReplicaChecker
 from keepstep.model_aware.session import ModelAwareSession
+from keepstep.model_aware.state.variables import why_unrestorable
 from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.session.faults import Faults
@@ -40,9 +42,10 @@ from keepstep.worker.session.recovery.recovery_steps import (
     attempt,
     connect_group,
     exchange_votes,
+    fail_if_wrong,
     open_fabric,
     rendezvous,
-    report_inexact,
+    report_reasons,
     report_received,
     reporting_own_errors,
 )
@@ -179,7 +182,20 @@ class Recovery:
         if exchange_votes(session, generation, vote, connect_s=self._connect_s, in_step=self.in_step):
             self._progress.resumption_due = True
             self._rebuilding.after_vote()
-            report_inexact(session, "; ".join(session.protected.inexact.reasons()))
+            self._check_retry()
+            report_reasons(session)
+
+    def _check_retry(self) -> None:
+        """Fail a retry by the same workers if it cannot rewind all the state on which the training depends."""
+        session = self._session
+        plan = session.machine.recovery_plan
+        is_retry = self.in_step and plan is not None and set(plan.courses.values()) == {Course.KEEP}
+        if not is_retry or (reason := why_unrestorable(session.inexact.reasons())) is None:
+            return
+        assert session.store is not None
+        if session.store.add("unrestorable", 1) == 1:  # the other ranks stay alive to save the last step
+            session.inexact.mark_wrong(reason, RecoveryFault.HIDDEN_STATE)
+            fail_if_wrong(session, has_trained=False)
 
     def _copy(self, generation: Generation, action: ReceiveState | RebuildState) -> None:
         session = self._session
@@ -190,4 +206,4 @@ class Recovery:
                 else self._rebuilding.rebuild(action)
             )
         report_received(session, generation, copied)
-        report_inexact(session, "; ".join(session.protected.inexact.reasons()))
+        report_reasons(session)

@@ -71,7 +71,7 @@ class StateExchange:
         self.offers = False  # whether there is anything to withdraw
         self._tls = TlsFiles.from_environment()
 
-    def offer(self, action: ServeState, cursor: dict[str, Any] | None, final_barriers: int) -> None:
+    def offer(self, action: ServeState) -> None:
         """Let the targets in `action` copy this worker's state until the next update."""
         session = self._session
         lineage = action.recovery_plan.lineage
@@ -96,8 +96,6 @@ class StateExchange:
             return
         manifest, buffers = build_manifest(
             session,
-            cursor,
-            final_barriers,
             tensors=self._tensors_to_offer(tensors, waits=waits),
             extra={
                 "gradients": self._recorder.gradients.reused,

@@ -275,6 +275,10 @@ class ReplicaChecker:
         """Call after the state was loaded from a checkpoint."""
         self._inventory.watch_frozen()
 
+    def after_migration(self, extras: bytes) -> None:
+        """Call after the state was copied from the rank's earlier worker, which needs no correction."""
+        self._extras.inherit(extras)
+
     def after_rebuild(self, extras: bytes, encoded_sets: bytes) -> None:
         """Call after the rank's own state was restored from its mirror, which needs no correction."""
         if self._lacks_sets:

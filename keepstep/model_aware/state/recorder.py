@@ -21,8 +21,10 @@ from keepstep.errors import UsageError, WireError
 from keepstep.model_aware.state import stateful
 from keepstep.model_aware.state.bindings import Bindings, unbind
 from keepstep.model_aware.state.containers import References, restore_references, save_references
+from keepstep.model_aware.state.diverged import DIVERGED
 from keepstep.model_aware.state.gradients import GradientSnapshot
 from keepstep.model_aware.state.registry import Protected
+from keepstep.model_aware.state.variables import OTHER_VARIABLES
 from keepstep.wire.chunks import CHUNK_BYTES, DIGEST_BYTES, Chunk, pack_index
 from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.worker.backup.chunks import ChunkWriter, split
@@ -41,6 +43,8 @@ MAX_STATE_BYTES = 2 << 30
 _MAGIC = b"KSR3"
 _INCOMPLETE = 1  # flag: the rank may change its state again before the step begins
 _LATE = 2  # flag: the rank changes its state after the commit barrier
+_OUTDATED = 4  # flag: in its previous step, the rank has changed training state after this record
+_MAX_INSPECTIONS = 8  # of late changes that turn out to concern only variables such as a running loss
 
 CHANGED_EARLY = (
     "{name} ({size}) is modified in place before optimizer.step(), so a retried step would modify it "
@@ -65,12 +69,28 @@ class LateChanges:
 
     Args:
         expected: Assume late changes before seeing one.
+
+    Attributes:
+        in_last_block, after_last_block: Where the previous step has changed training state after its barrier.
     """
 
     def __init__(self, *, expected: bool) -> None:
         self.seen = False
         self.after_barrier = expected  # the record taken at the barrier may be incomplete
         self._after_block: bool | None = None  # None until a late change has been located
+        self.in_last_block = False
+        self.after_last_block = False
+        self._concern_training = False
+        self._inspections = 0
+
+    def changes_training(self, earlier: Body, later: Body) -> bool:
+        """Return whether two records of one step differ, and such differences are known to be in training state."""
+        if earlier == later:
+            return False
+        if not self._concern_training and self._inspections < _MAX_INSPECTIONS:
+            self._inspections += 1
+            self._concern_training = _training_state(earlier) != _training_state(later)
+        return self._concern_training
 
     @property
     def after_block(self) -> bool:
@@ -82,6 +102,15 @@ class LateChanges:
         self.seen = self.after_barrier = True
         if in_block is not None:
             self._after_block = self._after_block or not in_block
+
+
+def _training_state(body: Body) -> Body:
+    """Return the per-rank state in a comparable form, without the variables that may only be logged."""
+    if not isinstance(body, bytes):
+        return body  # too large to decode within a step
+    per_rank = serialization.from_bytes(body)["per_rank"]
+    per_rank.get(DIVERGED, {}).get("objects", {}).pop(OTHER_VARIABLES, None)
+    return serialization.to_comparable(per_rank)
 
 
 def _head(pieces: Pieces, flags: int, extras: bytes) -> bytes:
@@ -278,7 +307,7 @@ class StateRecorder:
         except serialization.UnpackableError as error:
             reason = f"{error.path} holds a {error.type_name}, which cannot be saved: convert it to tensors or plain data"
             self._checks.unsupported(reason, self._snapshot_step)
-            # A recovery that begins before protection is off must not be reported as exact.
+            # A recovery that begins before protection is off must fail.
             return serialization.to_bytes(
                 {**content, "buffers": {}, "per_rank": {}, "assigned": {}, "omitted": reason}
             )
@@ -300,7 +329,10 @@ class StateRecorder:
         self._barrier_key = None if final_barriers else (step, lineage)
         self._barrier_cursor, self._barrier_entries = cursor, len(self._protected.per_rank)
         self._block_recorded = False
-        self._write("gate", step, lineage, pieces, incomplete=self._late.after_barrier and not final_barriers)
+        late = self._late
+        is_outdated = late.in_last_block or late.after_last_block
+        flags = 0 if final_barriers else _INCOMPLETE * late.after_barrier | _OUTDATED * is_outdated
+        self._write("gate", step, lineage, pieces, flags)
 
     def write_block_end(self) -> None:
         """Add late changes, if this rank makes any, to the barrier record. Call when a committed block ends."""
@@ -309,8 +341,11 @@ class StateRecorder:
         pieces = (self._body(self._barrier_cursor, 0), self._packer.pack(rng.capture()))
         if pieces != self._written:
             self._late.note(in_block=True)
+        late = self._late
+        late.in_last_block = late.changes_training(self._written[0], pieces[0])
         self._block_recorded = True
-        self._write("gate", *self._barrier_key, pieces, incomplete=self._late.after_block)
+        flags = _INCOMPLETE | _OUTDATED * late.after_last_block if late.after_block else 0
+        self._write("gate", *self._barrier_key, pieces, flags)
 
     def write_committed(self, step: int, lineage: str) -> None:
         """Write the pending start record early, before a recovery or migration between two steps."""
@@ -324,12 +359,14 @@ class StateRecorder:
         self.start_rng = rng.capture()
         pieces = (self._body(cursor, final_barriers), self._packer.pack(self.start_rng))
         key, barrier_key, self._barrier_key = (step, lineage), self._barrier_key, None
+        self._late.after_last_block = False
         if pieces != self._written:
             if barrier_key == key and self._barrier_entries == len(self._protected.per_rank):
                 self._late.note(in_block=False if self._block_recorded else None)
+                self._late.after_last_block = self._late.changes_training(self._written[0], pieces[0])
         elif self._written_key == key and not self._flags & _INCOMPLETE and self._extras == self.extras:
             return  # identical to the barrier record
-        self._write("start", step, lineage, pieces, incomplete=False)
+        self._write("start", step, lineage, pieces, 0)
 
     def _encode(self, pieces: Pieces, flags: int) -> None:
         self._written, self._flags, self._extras, self._written_key = pieces, flags, self.extras, None
@@ -340,8 +377,8 @@ class StateRecorder:
         self._chunks = _chunked(pieces, flags, self.extras)
         self._payload = pack_index(self._chunks)
 
-    def _write(self, kind: str, step: int, lineage: str, pieces: Pieces, *, incomplete: bool) -> None:
-        flags = _INCOMPLETE * incomplete | _LATE * self._late.after_barrier
+    def _write(self, kind: str, step: int, lineage: str, pieces: Pieces, flags: int) -> None:
+        flags |= _LATE * self._late.after_barrier
         same = pieces[0] is self._written[0] and pieces[1] is self._written[1]
         if not same or flags != self._flags or self.extras is not self._extras:
             self._encode(pieces, flags)
@@ -391,10 +428,12 @@ class StateRecorder:
             self._protected.load_per_rank_values(record["per_rank"])
             self._bindings = Bindings(record["assigned"])
         if "omitted" in record:
-            self._protected.inexact.mark(record["omitted"], once=True)
+            self._protected.inexact.mark_wrong(record["omitted"])
         if record["flags"] & _LATE:
             self._late.after_barrier = True
-        if record["flags"] & _INCOMPLETE:
+        if record["flags"] & _OUTDATED:
+            self._protected.inexact.mark_wrong(INCOMPLETE)
+        elif record["flags"] & _INCOMPLETE:
             self._protected.inexact.mark(INCOMPLETE, once=True)
         return record
 

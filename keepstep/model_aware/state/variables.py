@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ctypes
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from types import CellType, CodeType, FrameType
 from typing import Any, NamedTuple
 
@@ -143,3 +143,8 @@ def value_at(place: GlobalVariable | CellType, default: Any) -> Any:
         return place.cell_contents
     except ValueError:
         return default
+
+
+def why_unrestorable(reasons: Iterable[str]) -> str | None:
+    """Return the first of a rank's inexact `reasons` that no other worker, and no retry, could make up for."""
+    return next((reason for reason in reasons if reason.startswith(LOST_IN_RECOVERY)), None)

@@ -23,6 +23,7 @@ from keepstep.transparent.changes.report import RateReport
 from keepstep.transparent.changes.review import SetupCauses
 from keepstep.transparent.checkpointing import identity
 from keepstep.transparent.checkpointing.contents import StoredTensors
+from keepstep.transparent.checkpointing.header import LACKS_CHANGE
 from keepstep.transparent.checkpointing.libraries import held_libraries
 from keepstep.transparent.checkpointing.mirror_copy import MIRROR, stored_mirror
 from keepstep.transparent.checkpointing.parts import record_codec
@@ -97,7 +98,9 @@ class Resumption(StateSource):
         self._observer = observer
         self._inputs = inputs
         self._on_restored = on_restored
-        self._inexact_reasons = list(stored.header.doubts)
+        self._inexact_reasons: list[str] = []
+        for doubt in stored.header.doubts:
+            (self.mark_wrong if doubt.startswith(LACKS_CHANGE) else self.mark_inexact)(doubt)
         record = record_codec(stored.key, stored.header.rank).decode(stored.record)
         folder = stored.reader.path.absolute()
         keeper.learn(

@@ -19,6 +19,7 @@ from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census.service import Census
 from keepstep.transparent.checkpointing import contents, parts
+from keepstep.transparent.checkpointing.header import LACKS_CHANGE
 from keepstep.transparent.checkpointing.identity import IdentityObserver
 from keepstep.transparent.checkpointing.mirror_copy import copy_mirror
 from keepstep.transparent.checkpointing.models import Models
@@ -110,10 +111,13 @@ class SnapshotCheckpointer:
             self._record, self._inexact_reasons = record, []
             self._models.committed()
             if record is not None and self._control.due:
-                missed = [*self._script.heap.scan_all(), *self._census.missed_by(record.state.step)]
-                self._inexact_reasons = (
-                    [f"the snapshot may lack a change in {list_names(missed)}"] if missed else []
-                )
+                if missed := self._script.heap.scan_all():
+                    self._inexact_reasons.append(LACKS_CHANGE + list_names(missed))
+                # These are variables of libraries, of which many are caches.
+                if in_libraries := self._census.missed_by(record.state.step):
+                    self._inexact_reasons.append(
+                        f"the snapshot may lack a change in {list_names(in_libraries)}"
+                    )
 
     def updated(self) -> None:
         """Call right after an update. Starts the save that is due, and blocks if the job stops after it."""

@@ -81,6 +81,7 @@ class Issuer:
 
     Attributes:
         on_diverged: Called on any thread if this replacement's collectives differ from the lost rank's.
+        on_meeting: Called before each barrier, or other collective on the host, in which all ranks take part.
         on_capture: Gets the arguments of `issue` while a CUDA graph is captured. `GraphIssuer` sets it.
         dispatcher: None while entries must wait for the next generation. `Reconnector` sets it, under the log's lock.
         routes: Those of the groups that have launched a direct collective in this segment, outside a replay. The
@@ -103,6 +104,7 @@ class Issuer:
         # Both the process and its record in shared memory hold them.
         self.results = WarmupResultCache(lambda: log.limit_bytes // 2)
         self.on_diverged: Callable[[str], None] = lambda reason: session.terminate(reason)
+        self.on_meeting: Callable[[], None] = lambda: None
         self.on_capture: Callable[..., Any] = functools.partial(self.pass_through, problem=CAPTURED)
         self.is_replacement = False
         self.router = Router(log)
@@ -222,6 +224,9 @@ class Issuer:
             return self._issue_in_thread(group, calls, mode)
         groups.collectives += len(calls)
         self._segment.collectives = groups.collectives  # shows which rank is missing in a hang
+        is_on_host = name == "barrier" or (sample is not None and sample.is_cpu)
+        if is_on_host and name not in MESSAGES and group.size() == self.session.world_size:
+            self.on_meeting()
         if sample is not None and is_capturing(sample):
             return self.on_capture(group, calls, mode)
         for operation, _ in calls:

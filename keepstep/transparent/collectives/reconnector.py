@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Set
+from collections.abc import Sequence, Set
 
 from keepstep import clock
 from keepstep.core.types import Generation
@@ -141,7 +141,14 @@ class Reconnector:
             own = LogState(session.worker, session.rank, states, log.is_replayable)
         return must_restart(own, {name: channels.members(name) for name in states}, replaced)
 
-    def agree(self, generation: Generation, target_step: int, *, keeps: bool) -> ReplayPlan:
+    @property
+    def peer_journals(self) -> Sequence[bytes]:
+        """The file journals that other ranks have given this replacement in the last `agree`."""
+        return self._agreement.peer_journals
+
+    def agree(
+        self, generation: Generation, target_step: int, *, keeps: bool, journal: bytes = b""
+    ) -> ReplayPlan:
         """Exchange the states of all logs. Only ranks call this, not donors. Store errors propagate.
 
         A replacement passes `keeps=False`, as does a rank that has rolled and called `commit`. If some log
@@ -152,7 +159,12 @@ class Reconnector:
         assert link.generation.number == generation.number
         is_replacement = self._issuer.is_replacement or self._session.groups.warming_up
         self._agreement = agree(
-            link, self._log, keeps=keeps, is_replacement=is_replacement, batched=self._batched
+            link,
+            self._log,
+            keeps=keeps,
+            is_replacement=is_replacement,
+            batched=self._batched,
+            journal=journal,
         )
         self._batched |= self._agreement.batched
         return self._agreement.plan

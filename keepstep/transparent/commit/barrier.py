@@ -22,6 +22,7 @@ from keepstep.transparent.unprotected import ProtectionEnd
 from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.process import overhead
 from keepstep.worker.session.faults import Faults
+from keepstep.worker.session.recovery.recovery_steps import report_reasons
 from keepstep.worker.session.session import Session
 
 
@@ -84,7 +85,7 @@ class TransparentBarrier:
                 if self._verifier.hold_back_step():
                     continue
                 if point is None:
-                    self._verifier.report_reasons()
+                    report_reasons(self._session)
             veto = None if point is None else self._retry.barrier_signal(generation.number)
             # A vetoed update gets no snapshot and no mirror's entry, so that no recovery can reach it.
             is_stored = veto is None and record is not None and self._snapshots.store(record, lineage)

@@ -105,6 +105,8 @@ class CommitCoordinator:
         self._files = FileJournal(
             session, store, RECORD_CHECK, on_full=census.withhold, on_write=inputs.note_write
         )
+        self._collectives.issuer.on_meeting = self._files.count_meeting
+        recovery.journal_of = self._files.pages_of
         self._reporter = StepReporter(session, script.tensors)
         self._retry = StepRetry(session, mirror, lambda: recovery.settled)
         self._end = unprotected.ProtectionEnd(session)
@@ -350,7 +352,7 @@ class CommitCoordinator:
         self._retry.committed(record)
         self._reporter.state.after_update(optimizer, recovering=True)
         self._mirror.after_update(described=self._reporter.state.described)
-        self._files.resume(record)
+        self._files.resume(record, self._collectives.reconnector.peer_journals)
         generation = self._session.machine.generation
         follows_failure = generation is not None and not (generation.fresh or generation.planned)
         self._begin_segment(is_repeated=follows_failure)

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from keepstep import clock
-from keepstep.core.actions import AcceptStep
-from keepstep.core.events import StepDiffered
-from keepstep.core.repeated_step import digest_of_attempt, needs_trial
+from keepstep.core.repeated_step import needs_trial, with_other_batches
 from keepstep.core.replicas.comparison import list_names
 from keepstep.core.types import Course
-from keepstep.exit_codes import EXIT_STRANDED
 from keepstep.transparent import library_limits, step_values
 from keepstep.transparent.capture import ScriptState
 from keepstep.transparent.census.service import LIBRARY_STATE, Census
@@ -17,10 +13,9 @@ from keepstep.transparent.problems import list_reasons
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.takeover.recovery import RecoveryThread
-from keepstep.wire.memory.shared_memory import Phase
-from keepstep.worker.session.recovery.recovery_steps import fail_if_wrong, report_assumed, report_inexact
+from keepstep.worker.session.recovery.recovery_steps import fail_if_wrong, report_assumed
+from keepstep.worker.session.recovery.step_trial import StepTrialClient
 from keepstep.worker.session.session import Session
-from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import rnn_dropout
 
 MAX_ASSUMED = 32  # variables that an incident names, and inputs
@@ -42,8 +37,7 @@ class RecoveryVerifier:
         self._recovery = recovery
         self._census = census
         self._checks = checks
-        self._accepted_step = -1
-        session.subscribe(AcceptStep, self._on_accept)
+        self._trial = StepTrialClient(session)
 
     def report_assumptions(self, inputs: RankInputs) -> None:
         """After a takeover, report what the restored snapshot had not checked, and which inputs have changed."""
@@ -107,10 +101,6 @@ class RecoveryVerifier:
         plan = self._session.machine.planned
         return plan is None or self._session.worker not in plan.donors or not self._script.heap.scan_all()
 
-    def report_reasons(self) -> None:
-        """Tell the open incident why it is inexact. Call if no report of a resumption may follow."""
-        report_inexact(self._session, "; ".join(self._session.inexact.reasons()))
-
     def hold_back_step(self) -> bool:
         """Exit if the recovery is wrong, or let the controller judge a repeated step that differs.
 
@@ -118,36 +108,15 @@ class RecoveryVerifier:
         """
         session = self._session
         fail_if_wrong(session, has_trained=True)
-        step = session.machine.step_count
         comparison = step_values.recorder.comparison
-        if comparison is None or self._accepted_step >= step:
+        if session.inexact.other_batches:
+            comparison = with_other_batches(comparison)
+        if comparison is None or self._trial.is_accepted:
             return False
         # Another dropout mask is no reason to end a job, and it explains any loss.
         if not comparison.batches_differ and rnn_dropout.why_unrestorable():
             return False
         if not needs_trial(comparison, has_known_gap=bool(session.inexact.reasons())):
             return False
-        self.report_reasons()
-        session.segment.enter(Phase.WAITING)
-        session.link.send(
-            StepDiffered(
-                worker=session.worker,
-                generation=session.generation_number,
-                step=step,
-                comparison=comparison,
-                result=digest_of_attempt(step_values.recorder.ended),
-            )
-        )
-        limit_s = timeout_s(session, "setup")
-        with session.lock:
-            is_over = clock.wait_for(
-                session.lock, lambda: self._accepted_step >= step or session.released, limit_s
-            )
-        if not is_over:
-            session.terminate(f"step {step} was not accepted within {limit_s:g} s", status=EXIT_STRANDED)
+        self._trial.await_acceptance(comparison, step_values.recorder.ended)
         return True
-
-    def _on_accept(self, message: AcceptStep) -> None:
-        with self._session.lock:
-            self._accepted_step = max(self._accepted_step, message.step)
-            self._session.lock.notify_all()

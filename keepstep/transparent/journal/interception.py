@@ -87,6 +87,7 @@ class Interceptor:
         on_read: Gets the argument of each `open` for reading in a segment.
         undo_log: In a job with checkpoints, also gets each change that really happens.
         make_room: Gets the path of an existing file before the script fails to create it.
+        meetings: The number of meetings of all ranks in the running segment. See peers.py.
     """
 
     def __init__(self) -> None:
@@ -99,6 +100,7 @@ class Interceptor:
         self.undo_log: UndoLog | None = None
         self.make_room: Callable[[str], None] | None = None
         self.segment_count = 0
+        self.meetings = 0
         self.suspended = _Suspension()
         self._thread = threading.main_thread().ident
         # Guards the journal, the replay and `_appending`. It is not held during a call that may take long.
@@ -201,6 +203,13 @@ class Interceptor:
         with self._lock:
             self.writer = None
             self._timestamps = Timestamps()
+
+    def count_meeting(self) -> None:
+        """Call when the script starts a collective on the host, in which all ranks take part."""
+        self.meetings += 1
+        if (replay := self.replay) is not None:
+            with self._lock:
+                replay.show_peer_operations(self.meetings)
 
     @contextlib.contextmanager
     def interrupted(self, writer: Callable[[], JournalWriter]) -> Iterator[None]:
@@ -448,7 +457,9 @@ class Interceptor:
                 return None
             if effect in _NAMING:
                 self.writer().add_timestamps(self._timestamps.within(f"{path}\0{target}"))
-            return self.writer().announce(effect, path, target, data)
+            # A task runs beside the main thread, so other ranks may wait for its files before they come to a meeting.
+            meetings = self.meetings if tasks.current() is None else 0
+            return self.writer().announce(effect, path, target, data, meetings)
 
     def _conclude(self, position: int, error: int) -> None:
         with self._lock:

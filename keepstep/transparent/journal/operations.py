@@ -88,6 +88,7 @@ class FileOperation:
         error: Its error number, or 0. None until it has returned, and always for an append.
         truncated: Whether `before` lacks part of a tree.
         tail: What an append writes. It is not known for a log record.
+        meetings: How many meetings of all ranks have preceded it in its segment. See peers.py.
     """
 
     effect: Effect
@@ -97,6 +98,7 @@ class FileOperation:
     error: int | None = None
     truncated: bool = False
     tail: AppendedTail | None = None
+    meetings: int = 0
 
     @property
     def victim(self) -> str:
@@ -145,12 +147,12 @@ class JournalWriter:
             self._append(_line({"timestamps": timestamps}))
 
     def announce(
-        self, effect: Effect, path: str, target: str = "", data: memoryview | None = None
+        self, effect: Effect, path: str, target: str = "", data: memoryview | None = None, meetings: int = 0
     ) -> int | None:
         """Store an operation that is about to happen. Returns its position, or None if the journal is full."""
         if self.full:
             return None
-        operation = FileOperation(effect, path, target)
+        operation = FileOperation(effect, path, target, meetings=meetings)
         if effect not in NOT_REPLAYED:
             self._inspect(operation)
         if data is not None and (before := operation.before[path]) is not None:
@@ -205,7 +207,8 @@ class JournalWriter:
         if operation.effect is Effect.WRITE or operation.effect is Effect.RENAME:
             self._written[operation.victim] = None
         names = [operation.effect, operation.path, operation.target]
-        self._append(_line([*names, operation.before, operation.error, operation.truncated, operation.tail]))
+        outcome = [operation.error, operation.truncated, operation.tail, operation.meetings]
+        self._append(_line([*names, operation.before, *outcome]))
 
     def _close(self) -> None:
         if not self.full:
@@ -251,12 +254,11 @@ class SegmentJournal:
                 journal.timestamps.update(entry.get("timestamps", {}))
                 journal.markers.update(entry.get("markers", ()))
             else:
-                effect, path, target, before, error, truncated, tail = entry
+                effect, path, target, before, error, truncated, tail, meetings = entry
                 states = {name: state and FileState(*state) for name, state in before.items()}
+                tail = tail and AppendedTail(*tail)
                 journal.operations.append(
-                    FileOperation(
-                        Effect(effect), path, target, states, error, truncated, tail and AppendedTail(*tail)
-                    )
+                    FileOperation(Effect(effect), path, target, states, error, truncated, tail, meetings)
                 )
         return journal
 

@@ -16,11 +16,11 @@ import re
 import shutil
 import stat
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from keepstep.inputs.cache_paths import is_cache
 from keepstep.system.mounts import MAX_LINKS
-from keepstep.transparent.journal import callers, storage
+from keepstep.transparent.journal import callers, peers, storage
 from keepstep.transparent.journal.markers import MarkerFiles, may_be_signal
 from keepstep.transparent.journal.operations import (
     APPENDS,
@@ -52,11 +52,17 @@ class FileReplay:
         journal: Is reduced to the operations that have had an effect on the files that this process sees.
         report: Gets each reason why the result may differ from that of an undisturbed run.
         on_marker: Gets the path of each marker because of which the script may have skipped code.
+        peer_operations: Those of other ranks, which stay hidden until `show_peer_operations`.
     """
 
     def __init__(
-        self, journal: SegmentJournal, report: Callable[[str], None], on_marker: Callable[[str], None]
+        self,
+        journal: SegmentJournal,
+        report: Callable[[str], None],
+        on_marker: Callable[[str], None],
+        peer_operations: Sequence[FileOperation] = (),
     ) -> None:
+        self._hidden = collections.deque(peer_operations)
         self.timestamps = journal.timestamps
         self._report = report
         if journal.full:
@@ -73,7 +79,7 @@ class FileReplay:
         pending = [
             one for one in done if one.path not in self._markers.unrepeated and one is not self._exposed
         ]
-        self._past = PastFiles(pending)
+        self._past = PastFiles(peers.merged(pending, self._hidden))
         journal.markers |= self._markers.unwritten
         # A later replacement must see the markers as well, so their operations leave the journal.
         seen = set(self._markers.unrepeated)
@@ -104,7 +110,8 @@ class FileReplay:
         storage.refresh(path for operation in operations for path in (operation.path, operation.victim))
         operations = list(filter(_has_returned, operations))
         done = [operation for operation in operations if not operation.error]
-        past = PastFiles(done)
+        # Only what a peer has certainly done later can have moved or removed these files.
+        past = PastFiles(peers.merged(self._hidden, done))
         fates = {operation: past.fate(operation.victim, after=operation) for operation in done}
         left = [fate.path for one, fate in fates.items() if one.creates_file and fate.destroyer is None]
         lost: set[FileOperation] = set()
@@ -139,6 +146,11 @@ class FileReplay:
         return [operation for operation in operations if operation not in lost]
 
     # ---- looking at files -----------------------------------------------------------------------
+
+    def show_peer_operations(self, meetings: int) -> None:
+        """Let the script see what other ranks have done before they came to the next meeting."""
+        while self._hidden and self._hidden[0].meetings <= meetings:
+            self._past.advance(self._hidden.popleft())
 
     @property
     def shows_past(self) -> bool:
@@ -201,7 +213,7 @@ class FileReplay:
             return fate.path
         kept = None if fate.destroyer is None else fate.destroyer.before.get(fate.path)
         if fate.destroyer is not None and (kept is None or kept.contents is None):
-            self._report(f"the script reads {path}, which the lost rank had replaced or removed by its end")
+            self._report(f"the script reads {path}, which has been replaced or removed since the last step")
             return fate.path
         copy = self._new_copy(path)
         if kept and kept.contents is not None:

@@ -19,7 +19,7 @@ from typing import Any
 
 from keepstep.core.causes import RecoveryFault
 from keepstep.transparent import sandbox
-from keepstep.transparent.journal import interception
+from keepstep.transparent.journal import interception, peers
 from keepstep.transparent.journal.operations import (
     CREATIONS,
     LIMITS_TEXT,
@@ -90,8 +90,17 @@ class FileJournal:
         self.has_postponed_files = False
         self._undo_state = b""
         self._is_saving = False
+        self._saved: dict[int, Sequence[bytes]] = {}  # the latest pages, by their step
 
-    def resume(self, record: CommitRecord) -> None:
+    def pages_of(self, step: int) -> Sequence[bytes]:
+        """Return the journal of the segment that follows `step` committed steps. Any thread."""
+        return tuple(self._saved.get(step, ()))
+
+    def count_meeting(self) -> None:
+        if self._interceptor is not None:
+            self._interceptor.count_meeting()
+
+    def resume(self, record: CommitRecord, peer_journals: Sequence[bytes]) -> None:
         """Prepare to run the segment after `record`, which this worker has restored and stored."""
         interceptor, generation = (
             self._start(record.route.inputs, record.undo),
@@ -116,9 +125,10 @@ class FileJournal:
         answer_log.resume(
             record.route.answers, record.answers, self._report_other_answer, self._report_unverified
         )
-        if record.journal:
+        if record.journal or peer_journals:
             journal = SegmentJournal.decode(record.journal)
-            replay = FileReplay(journal, self._report, self._report_marker)
+            peer_operations = peers.peer_operations(peer_journals)
+            replay = FileReplay(journal, self._report, self._report_marker, peer_operations)
             self._current_writer().inherit(journal)
             interceptor.begin_replay(replay)
             if log is not None:
@@ -128,6 +138,7 @@ class FileJournal:
         """Journal the script's calls from now on."""
         assert self._interceptor is not None
         self._advance_undo_log()
+        self._interceptor.meetings = 0
         self._interceptor.begin_segment(self._current_writer)
         answer_log.begin_segment(self._save_answers)
 
@@ -266,6 +277,7 @@ class FileJournal:
     def _save(self, pages: Sequence[bytes], durable: bool) -> None:
         if self._writer is not None and self._writer.full:
             self._on_full(TOO_MANY_OPERATIONS)
+        self._saved = {self._session.machine.step_count: pages}
         self._amend(JournalKind.FILES, pages, durable)
 
     def _save_answers(self, pages: Sequence[bytes], durable: bool) -> None:

@@ -81,6 +81,7 @@ class WorkerPool:
         self._catching_up: Counter[int] = Counter()  # by worker, its outstanding `CaughtUp`
         self._shared_checksums: list[int] = []
         self._doubt = self._unpackable = self._omission = ""
+        self.other_checksum: int | None = None
         self._unrepeated = 0  # about how many messages the restarted workers have left
         self._created_ns = time.monotonic_ns()  # tells this iterator's snapshots from those of others
         self._is_ahead = False
@@ -170,6 +171,8 @@ class WorkerPool:
             self._unrepeated -= header.messages
         elif isinstance(header, CaughtUp):
             self._catching_up -= Counter([header.worker])
+            if header.other_checksum is not None:  # a sum does not depend on the order of the reports
+                self.other_checksum = (self.other_checksum or 0) + header.other_checksum
         else:
             self._workers[header.worker].replies.append((header, data))
             return
@@ -347,6 +350,7 @@ class WorkerPool:
     def start_over(self) -> None:
         self.suspend()
         self._doubt = ""
+        self.other_checksum = None
 
     def _create_processes(self) -> Processes:
         self.processes = Processes(torch.multiprocessing.get_context(self._start_method), self._pin_device)

@@ -76,10 +76,14 @@ class RepeatMore(NamedTuple):
 
 
 class CaughtUp(NamedTuple):
-    """A restarted worker's report. `doubt` says why it may differ from its predecessor."""
+    """A restarted worker's report. `doubt` says why it may differ from its predecessor.
+
+    `other_checksum` is that of the first batch that has come out differently, if any.
+    """
 
     worker: int
     doubt: str
+    other_checksum: int | None
 
 
 class Progress:

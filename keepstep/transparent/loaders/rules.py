@@ -16,7 +16,13 @@ from keepstep.worker.process.output import print_own
 
 
 class DataSource(Protocol):
-    """A pool of loader workers or a library's stream, which a restore starts again at the recorded position."""
+    """A pool of loader workers or a library's stream, which a restore starts again at the recorded position.
+
+    Attributes:
+        other_checksum: After `catch_up`, that of what it has read again, if the lost rank's was another.
+    """
+
+    other_checksum: int | None
 
     @property
     def finished(self) -> bool: ...
@@ -97,16 +103,23 @@ def before_restore() -> None:
 
 
 @scope.without_exit_waits()
-def after_restore() -> str | None:
+def after_restore(on_other_batch: Callable[[int], None] = lambda checksum: None) -> str | None:
     """Restart the restored workers and streams, and return why their batches may differ from the lost rank's.
 
     Call after the final restore, once the tensors have arrived and before the script continues. Waits until the
     workers have repeated their last batches, because the script may then change memory that it shares with them.
+
+    Args:
+        on_other_batch: Gets each source's `other_checksum`.
     """
+    sources = _take_restored()
     try:
-        doubt = _start(_take_restored())
+        doubt = _start(sources)
     except Exception as error:  # the script gets the error too, if it still uses that loader
         doubt = f"a loader or streaming dataset could not be restarted ({error!r})"
+    for source in sources:
+        if source.other_checksum is not None:
+            on_other_batch(source.other_checksum)
     read_ahead.discard_held()
     read_ahead.restored_readers.clear()
     if doubt:

@@ -118,6 +118,7 @@ class _Channel:
         self._is_stream = isinstance(roots["dataset"], IterableDataset)
         self._seeds: StreamSeeds | None = None
         self._checksum: int | None = 0
+        self._other_checksum: int | None = None
         self._started_s = time.monotonic()
         self._unsaved_s = self._rationed_s = 0.0
         self._unsaved_messages = self._epoch_batches = 0
@@ -131,7 +132,7 @@ class _Channel:
             self._loop = frame.f_locals
             if (message := next(self._repeated, None)) is None:
                 self._repeated, self._loop = None, {}
-                self._results.put((CaughtUp(self._number, self._doubt), None))
+                self._results.put((CaughtUp(self._number, self._doubt, self._other_checksum), None))
         if message is None:
             message = self._requests.get(timeout=timeout)
             if isinstance(message, RepeatMore):
@@ -266,6 +267,7 @@ class _Channel:
         if checksum is None or self._checksum is None:
             self._doubt = "a batch that it repeated could not be compared"
         elif checksum != self._checksum:
+            self._other_checksum = self._checksum
             self._doubt = (
                 "a batch that it repeated came out differently. The dataset depends on an unseeded generator, the "
                 "clock, changed files or the state of a library"

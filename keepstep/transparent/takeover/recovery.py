@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable, Sequence
 from typing import NoReturn, Protocol
 
 import torch
@@ -31,6 +32,7 @@ from keepstep.exit_codes import EXIT_PEER_LOST
 from keepstep.transparent import step_values
 from keepstep.transparent.collectives.reconnector import Reconnector
 from keepstep.transparent.collectives.store import default_store
+from keepstep.transparent.journal.peers import journal_to_share
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.sources import stored_digests
 from keepstep.transparent.problems import REPLICA_CHECK
@@ -60,6 +62,9 @@ class Receiver(Protocol):
     def before_vote(self, *, is_held: bool) -> None:
         """Look for its rank's mirror, or for a stash unless the shard `is_held` by a live rank."""
 
+    def journal_of(self, step: int) -> Sequence[bytes]:
+        """Return the lost worker's journal of the segment that follows `step` committed steps, if it is at hand."""
+
     def receive(self, generation: Generation, action: ReceiveState | RebuildState) -> bool:
         """Get the state. Returns False if a newer generation intervened."""
 
@@ -69,6 +74,7 @@ class RecoveryThread:
 
     Attributes:
         receiver: Set in a replacement until it has its state.
+        journal_of: Like that of `Receiver`, for a worker that has its state.
         verification_due: A recovery has happened since the training thread last cleared this.
         unverified_courses: What the members have done in those recoveries.
     """
@@ -97,6 +103,7 @@ class RecoveryThread:
         self._thread = threading.Thread(target=self._run, name="keepstep-recovery", daemon=True)
         self.early_abort = EarlyAbort(session, reconnector, tensors, mirror)
         self.receiver: Receiver | None = None
+        self.journal_of: Callable[[int], Sequence[bytes]] = lambda step: ()
         self.verification_due = False
         self.unverified_courses: set[Course] = set()
 
@@ -212,7 +219,11 @@ class RecoveryThread:
         action = takeover.after_vote(own)
         if isinstance(action, takeover.Restart):
             self._restart(generation, action)
-        plan = self._reconnector.agree(generation, recovery_plan.target, keeps=action.keeps_log)
+        pages = (self.receiver or self).journal_of(recovery_plan.target)
+        journal = journal_to_share(pages, generation.ranks.index(session.worker), len(generation.ranks))
+        plan = self._reconnector.agree(
+            generation, recovery_plan.target, keeps=action.keeps_log, journal=journal
+        )
         match takeover.after_agreement(own, plan):
             case takeover.Restart() as restart:
                 self._restart(generation, restart)

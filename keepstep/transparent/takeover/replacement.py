@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, NoReturn
 
 from torch.optim import Optimizer
 
 from keepstep.core.causes import RecoveryFault
-from keepstep.core.events import RestoreFailed
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import CopyCompleted, CopyStarted, RebuildState, ReceiveState
 from keepstep.errors import KeepstepError
-from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.transparent import sandbox
 from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
 from keepstep.transparent.external import takeovers
@@ -36,7 +34,12 @@ from keepstep.transparent.takeover.warmup import WarmUp
 from keepstep.transparent.tensors.restoring.rebuild import exceeds_replica
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.session.recovery.fetch import fetch_newest_record, fetch_record, retry_lookup
-from keepstep.worker.session.recovery.recovery_steps import fail_if_wrong, report_inexact, report_received
+from keepstep.worker.session.recovery.recovery_steps import (
+    exit_unrestored,
+    fail_if_wrong,
+    report_reasons,
+    report_received,
+)
 
 MAX_LISTED = 3
 
@@ -83,16 +86,10 @@ class Replacement(StateSource):
         self, reason: str, *, retry: bool = False, fault: RecoveryFault = RecoveryFault.SNAPSHOT
     ) -> NoReturn:
         """Tell the controller that this rank cannot be restored, and exit."""
-        session = self._session
         differences = after_warm_up(process_inputs().known)
         if other_inputs := list_reasons([*differences.reported, *differences.listed], MAX_LISTED):
             reason = f"{reason[:1500]}; {other_inputs}"
-        session.link.deliver(
-            RestoreFailed(
-                worker=session.worker, rank=self._rank, reason=reason[:2000], retry=retry, fault=fault
-            )
-        )
-        session.terminate(f"cannot restore rank {self._rank}: {reason}", status=EXIT_WARMUP_FAILED)
+        exit_unrestored(self._session, self._rank, reason, fault, retry=retry)
 
     def on_diverged(self, reason: str) -> NoReturn:
         """Fail because the repeated step issues other collectives than the other ranks. Any thread."""
@@ -187,7 +184,7 @@ class Replacement(StateSource):
         self._wait_for(lambda: self._recovery.receiver is None)
 
     def resume(self, optimizer: Optimizer) -> None:
-        report_inexact(self._session, "; ".join(self._session.inexact.reasons()))
+        report_reasons(self._session)
         takeovers.record(self._session)
         self._on_restored(self.record, optimizer)
 
@@ -196,6 +193,9 @@ class Replacement(StateSource):
 
     def mark_wrong(self, reason: str) -> None:
         self._session.inexact.mark_wrong(reason)
+
+    def note_other_batch(self, checksum: int) -> None:
+        self._session.inexact.other_batches.append(checksum)
 
     @contextlib.contextmanager
     def handling_errors(self) -> Iterator[None]:
@@ -218,6 +218,10 @@ class Replacement(StateSource):
     def before_vote(self, *, is_held: bool) -> None:
         """Look for the rank's mirror or stash."""
         self._rebuilder.before_vote(is_held=is_held)
+
+    def journal_of(self, step: int) -> Sequence[bytes]:
+        record = self.record
+        return record.journal if record.state.step + 1 == step else ()
 
     def receive(self, generation: Generation, action: ReceiveState | RebuildState) -> bool:
         """Have the plan's snapshot restored, and get its tensors. Returns False if a newer generation intervened."""

@@ -86,6 +86,10 @@ class StateSource(Protocol):
         """Report that the tensors are known to differ from the rank's."""
         self.mark_inexact(reason)
 
+    def note_other_batch(self, checksum: int) -> None:
+        """Take the checksum of a batch that a loader has read again, with another result than the rank's."""
+        return  # only the live job has further workers to ask
+
     def handling_errors(self) -> contextlib.AbstractContextManager[object]:
         """Return the context of all phases. It ends the process on an error, or passes it on to the script."""
 
@@ -146,7 +150,7 @@ class Takeover:
     def _resume(self, optimizer: Optimizer) -> None:
         self.phase = TakeoverPhase.RESUME
         # Loader workers are forks, which may read the script's tensors. So these must be final.
-        self._mark_inexact(loaders.after_restore())
+        self._mark_inexact(loaders.after_restore(self._source.note_other_batch))
         self._source.resume(optimizer)
         self.phase = TakeoverPhase.DONE
 

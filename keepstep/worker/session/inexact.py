@@ -19,11 +19,14 @@ class InexactReasons:
 
     Attributes:
         wrong: The first reason for which the job must not go on with the recovery in progress.
+        other_batches: The checksums of batches that a restored loader has read again, with another result than the lost
+            rank's. Only a further worker can show whether the loader is random, or its position wrong.
     """
 
     def __init__(self) -> None:
         self._reasons: dict[str, bool] = {}  # reason -> whether it applies to one recovery only
         self.wrong: WrongRecovery | None = None
+        self.other_batches: list[int] = []
 
     def mark(self, reason: str, *, once: bool = False) -> None:
         """Add a reason that withholds the bit-exact label, but is not known to change the training.
@@ -48,4 +51,5 @@ class InexactReasons:
         reasons = "; ".join(self._reasons)
         self._reasons = dict.fromkeys(self.reasons(lasting=True), False)
         self.wrong = None
+        self.other_batches = []
         return reasons or None

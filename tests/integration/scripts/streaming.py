@@ -28,6 +28,14 @@ class Unseeded:
         return ({"id": torch.tensor(list(os.urandom(2)))} for _ in range(18))
 
 
+class Reordered:
+    """Its order changes once the file exists, but an iteration that has begun does not notice."""
+
+    def __iter__(self) -> Iterator[Any]:
+        order = range(18, 0, -1) if arguments.switch.exists() else range(18)
+        return ({"id": torch.tensor([index, index])} for index in order)
+
+
 def make_loader(kind: str) -> Any:
     table = datasets.Dataset.from_dict({"id": range(SAMPLES)})
     stream = table.to_iterable_dataset(num_shards=8)
@@ -39,13 +47,14 @@ def make_loader(kind: str) -> Any:
         return StatefulDataLoader(split_dataset_by_node(stream, run.rank, run.world_size), 2, num_workers=2)
     if kind == "fixed-shard":
         return DataLoader(stream.shard(run.world_size, run.rank), 2)
-    return Unseeded()
+    return Reordered() if kind == "reordered" else Unseeded()
 
 
 parser = argparse.ArgumentParser()
 parser.add_argument("kind")
 parser.add_argument("--symmetric", action="store_true")
 parser.add_argument("--permit", type=Path)
+parser.add_argument("--switch", type=Path)
 parser.add_argument("--break-at", type=int)
 arguments = parser.parse_args()
 
@@ -65,6 +74,8 @@ run.protect(model=model, optimizer=optimizer)
 for step in run.steps(loader, epochs=2):
     if arguments.permit is not None and run.live:
         pause(arguments.permit, step.number)
+    if arguments.switch is not None and run.live and step.number == 2:
+        arguments.switch.touch()
     if step.number == arguments.break_at:
         break
     with step as batch, accelerator.accumulate(model) if uses_accelerate else nullcontext():

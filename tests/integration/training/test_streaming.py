@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.exit_codes import EXIT_RECOVERY_FAILED
 from tests.integration.jobs import (
     SCRIPT,
     FinishedJob,
@@ -114,6 +115,15 @@ def test_unrepeatable_stream_is_not_reported_bit_exact(tmp_path: Path) -> None:
     )
     assert job.status == 0, job.output
     assert bit_exact_flags(job) == [False]
+    assert "the script does not repeat itself" in job.output
+
+
+def test_stream_whose_position_is_lost_ends_the_job(tmp_path: Path) -> None:
+    arguments = (STREAMING, "reordered", "--switch", str(tmp_path / "switch"))
+    job = run_job(tmp_path / "run", arguments, ranks=2, spares=1, faults=["rank=1,step=4,at=gate"])
+    assert job.status == EXIT_RECOVERY_FAILED, job.output
+    assert "did not repeat its first" in job.output and "such as a loader's position" in job.output
+    assert {line.worker for line in job.reports.lines[1]} == {1}
 
 
 @pytest.mark.timeout(600)

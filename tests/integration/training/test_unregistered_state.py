@@ -10,6 +10,7 @@ import pytest
 from keepstep.exit_codes import EXIT_RECOVERY_FAILED
 from keepstep.ledger.incidents import read_incidents
 from tests.integration.jobs import assert_identical, run_job
+from tests.integration.paused_job import paused_job
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
@@ -53,6 +54,27 @@ for step in run.steps(until=10):
     with step:
         x, upcoming = upcoming, torch.randn(8)
         train(x + next(batches))
+"""
+BROKEN_CONNECTION = """
+batches, errors = iter(loader), [RuntimeError("[../gloo/transport/tcp/pair.cc:534] Connection closed by peer")]
+for step in run.steps(until=10):
+    with step:
+        x = next(batches)
+        if step.number == 5 and run.rank == 1 and errors:
+            raise errors.pop()
+        train(x)
+"""
+UNTIL_RESUMED = """
+import pathlib, sys
+batches = iter(loader)
+for step in run.steps(until=10**6):
+    with step:
+        is_resumed = torch.tensor(int(len(pathlib.Path(sys.argv[-1]).read_text()) > 1))
+        torch.distributed.broadcast(is_resumed, 0)
+        time.sleep(0.05)
+        train(next(batches))
+    if is_resumed:
+        break
 """
 FIXED = """
 state = {"upcoming": upcoming}
@@ -144,6 +166,26 @@ def test_warning_names_each_value_and_a_failure_ends_the_job(tmp_path: Path) -> 
     named = set(re.findall(r"`(\S+)` carries state", job.output))
     assert named == {"batches", "upcoming", "noise", "curriculum.level"}, job.output
     assert "the training depends on unregistered state" in job.output
+
+
+def test_retry_that_cannot_rewind_such_a_value_ends_the_job(tmp_path: Path) -> None:
+    script = tmp_path / "train.py"
+    script.write_text(SETUP + BROKEN_CONNECTION)
+    job = run_job(tmp_path / "run", [str(script)], ranks=2)
+    assert job.status == EXIT_RECOVERY_FAILED, job.output
+    assert "the training depends on unregistered state" in job.ledger("end")[0]["reason"]
+
+
+def test_rank_with_such_a_value_is_not_migrated(tmp_path: Path) -> None:
+    script = tmp_path / "train.py"
+    script.write_text(SETUP + UNTIL_RESUMED)
+    with paused_job(tmp_path, (str(script),), ranks=2) as job:
+        job.ready("warm")
+        job.ask("moves", rank=1, reason="a test", by="a test")
+        job.until(lambda: "cannot restore rank 1: the training depends on" in job.output, "the refusal")
+        job.resume()
+        ended = job.finish()
+    assert ended.status == 0 and len(ended.ledger("generation")) == 1, ended.output
 
 
 def test_suggested_fixes_make_recovery_exact(tmp_path: Path) -> None:

@@ -20,12 +20,13 @@ from keepstep.transparent.snapshot.interpreter.thread_survey import relevant_fra
 from keepstep.transparent.step_values import StepRecorder, data_checksum
 from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.wire.memory.step_values import unpack_step_values
+from keepstep.worker.session.inexact import InexactReasons
 
 LINEAGE = "a" * 32
 
 
 def session_with(segment):
-    session = mock.Mock(segment=segment)
+    session = mock.Mock(segment=segment, inexact=InexactReasons())
     session.machine.lineage.digest = LINEAGE
     session.link.fetch = lambda *_, lineage, timeout_s: mock.Mock(data=segment.step_values(lineage))
     return session
@@ -62,6 +63,11 @@ def attempt(session, *losses, gradient=None, recorder=None):
 def test_second_successor_compares_with_the_first_attempt(session):
     assert attempt(session, 1.0) is None
     assert attempt(session, 2.0).loss_difference == attempt(session, 2.0).loss_difference == 0.5
+
+
+def test_attempt_with_a_doubtful_loader_is_no_first_attempt(session):
+    session.inexact.other_batches.append(7)
+    assert attempt(session, 1.0) is attempt(session, 1.0) is None
 
 
 def test_largest_record_fits_and_says_that_it_is_truncated(session):

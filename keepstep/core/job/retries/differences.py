@@ -14,6 +14,7 @@ from keepstep.core.actions import AcceptStep
 from keepstep.core.causes import RecoveryFault
 from keepstep.core.events import RestoreFailed, StepDiffered
 from keepstep.core.job.restarts_in_place import can_restore, kill_to_restart, restore_failed
+from keepstep.core.job.scheduling.migration import retire_donors
 from keepstep.core.repeated_step import describe_difference, summarize_comparisons
 from keepstep.core.state.incident import STEP_TRIAL, UNREPEATABLE, Incident
 from keepstep.core.state.job_state import JobState
@@ -49,7 +50,8 @@ def step_differed(state: JobState, event: StepDiffered, now_s: float) -> None:
 def _may_commit(state: JobState, incident: Incident, event: StepDiffered, now_s: float) -> bool:
     """Return True, or else kill the worker."""
     rank = state.member_ranks[event.worker]
-    if not incident.trusts_first_attempt():
+    # The fault cannot have changed the batches of earlier steps.
+    if not (incident.trusts_first_attempt() or event.comparison.reread_differs):
         return True
     stored = incident.evidence.get(STEP_TRIAL)
     trial = StepTrial(rank=rank, step=event.step, result=event.result, workers=[])
@@ -66,7 +68,9 @@ def _may_commit(state: JobState, incident: Incident, event: StepDiffered, now_s:
         return True
 
     workers = sorted({*trial.workers, event.worker})
-    may_try_again = len(workers) < AGREEING_ATTEMPTS and can_restore(state, {event.worker})
+    assert state.newest is not None
+    has_copy = can_restore(state, {event.worker, *state.newest.donors})
+    may_try_again = len(workers) < AGREEING_ATTEMPTS and has_copy
     # One result proves nothing, and the worker's state has no other copy from which to get a second.
     is_undecidable = len(workers) == 1 and not may_try_again
     incident.evidence[STEP_TRIAL] = asdict(replace(trial, workers=workers, is_over=is_undecidable))
@@ -76,12 +80,14 @@ def _may_commit(state: JobState, incident: Incident, event: StepDiffered, now_s:
     difference = describe_difference(event.comparison)
     if may_try_again:
         text = f"has repeated step {event.step} with {difference}, which may be chance"
+        retire_donors(state)  # or a migration's source would get its rank back, and nothing would be decided
         kill_to_restart(state, state.members.workers[event.worker], text, now_s)
         return False
     incident.comparison = summarize_comparisons({rank: event.comparison}, trusts_first=True)
+    example = "a loader's position" if event.comparison.reread_differs else "state in native code"
     reason = (
         f"{len(workers)} workers have repeated step {event.step} with the same result, but the lost one had "
-        f"{difference}. So the training depends on something that the snapshot lacks, such as state in native code"
+        f"{difference}. So the training depends on something that the snapshot lacks, such as {example}"
     )
     failure = RestoreFailed(
         worker=event.worker, rank=rank, reason=reason, fault=RecoveryFault.HIDDEN_STATE, has_trained=True

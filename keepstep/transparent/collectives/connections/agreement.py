@@ -52,12 +52,14 @@ class Agreement:
     Attributes:
         batched: The NCCL groups on which some rank has launched batches.
         expected: By channel. Only a replacement has it.
+        peer_journals: The file journals that other ranks have shared. Only a replacement has them.
     """
 
     plan: ReplayPlan
     batched: frozenset[str] = frozenset()
     expected: Mapping[str, Expected] = field(default_factory=dict)
     has_replacements: bool = False
+    peer_journals: Sequence[bytes] = ()
     reached_s: float = field(default_factory=clock.running_s)
 
     def replayed(self, name: str) -> int:
@@ -113,7 +115,13 @@ class _ChannelResult(NamedTuple):
 
 
 def agree(
-    link: GenerationGroups, log: CollectiveLog, *, keeps: bool, is_replacement: bool, batched: Collection[str]
+    link: GenerationGroups,
+    log: CollectiveLog,
+    *,
+    keeps: bool,
+    is_replacement: bool,
+    batched: Collection[str],
+    journal: bytes = b"",
 ) -> Agreement:
     """Publish this rank's frozen log, and learn its part of the plan from rank 0. Store errors propagate."""
     session, store, ranks = link.session, link.store, link.generation.ranks
@@ -128,6 +136,9 @@ def agree(
             "replacement": is_replacement,
             "batched": sorted(batched),
         }
+    if journal:
+        store.set(f"journal/{link.rank}", journal)
+        report["has_journal"] = True
     limit_s = timeout_s(session, "vote")
     exchange = CombinedExchange(
         store=store, prefix="log/", index=link.rank, count=len(ranks), timeout_s=limit_s
@@ -148,6 +159,7 @@ def agree(
             _publish_signatures(store, key, first, entries)
         elif is_replacement and result.publisher is not None:
             expected[name] = (result.issued, key)
+    sharing_ranks = [rank for rank in shared["journal_ranks"] if is_replacement and rank != link.rank]
     return Agreement(
         ReplayPlan(
             {name: ChannelPlan(result.start, result.held, result.holder) for name, result in results.items()},
@@ -159,6 +171,7 @@ def agree(
             for name, (count, key) in expected.items()
         },
         shared["has_replacements"],
+        [store.get_within(f"journal/{rank}", limit_s) for rank in sharing_ranks],
     )
 
 
@@ -187,6 +200,7 @@ def _combine(workers: Sequence[int], encoded: Sequence[bytes]) -> CombinedResult
         "groups": groups,
         "batched": sorted({key for report in reports for key in report["batched"]}),
         "has_replacements": bool(replacements),
+        "journal_ranks": [rank for rank, report in enumerate(reports) if report.get("has_journal")],
     }
     return CombinedResult(json.dumps(shared).encode(), [json.dumps(results).encode() for results in by_rank])
 

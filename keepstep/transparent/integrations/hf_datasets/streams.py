@@ -102,6 +102,7 @@ class Stream:
         self._origin: Origin | None = None
         self._rewind: Rewind = ((), (), "")
         self._doubt = ""
+        self.other_checksum: int | None = None
         self._pace = Pace()
         # Its marks are missing, slow to reach, or lack the state of the script's functions.
         self._needs_copy = False
@@ -238,6 +239,7 @@ class Stream:
             for start in (*filter(None, [self._copy.point]), *marks, None):
                 with rewound(self._rewind):
                     self._origin = self._take_origin(self._rewind[2])
+                    self.other_checksum = None
                     if self._seek(start):
                         break
             else:
@@ -246,6 +248,9 @@ class Stream:
                     self._doubt = "the examples that it read again could not be compared"
             if any(cells.read(one, "") != state for one, state in generators):
                 self._doubt = "it draws from a global random number generator, which training also advances"
+                self.other_checksum = (
+                    None  # the generator has moved on, which says nothing about the position
+                )
         except BaseException:
             self._iterator = None  # or the script would continue from the wrong position
             raise
@@ -273,6 +278,8 @@ class Stream:
             return False
         finally:
             dataset._epoch, dataset._starting_state_dict = present
+        if self._checksum is not None and checksum != self._checksum:
+            self.other_checksum = checksum
         return checksum is not None and checksum == self._checksum
 
     def _reopen(
@@ -381,6 +388,7 @@ class Stream:
     def start_over(self) -> None:
         iterator, self._iterator = self._iterator, None
         self._doubt = ""
+        self.other_checksum = None
         self._checkpoints = None
         if iterator is not None:
             # The clean-up of the script's generators is no part of the job's history.

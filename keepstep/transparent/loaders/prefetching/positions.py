@@ -241,7 +241,11 @@ def _packed_in_thread(read_state: Callable[[], object]) -> bytes:
 
 
 def repeat_entries(
-    entries: Sequence[int], iterator: Iterator[Any] | None, iterate: Callable[[], Iterator[Any]], name: str
+    entries: Sequence[int],
+    iterator: Iterator[Any] | None,
+    iterate: Callable[[], Iterator[Any]],
+    name: str,
+    on_entry: Callable[[int], None] = lambda entry: None,
 ) -> bool:
     """Make a loader's calls again, and return whether the last iteration that gave batches has given the same.
 
@@ -255,12 +259,15 @@ def repeat_entries(
                     iterator = iterate()
             else:
                 expected = list(group)
-                has_matched = _read_through(iterate() if iterator is None else iterator, expected, meter)
+                batches = iterate() if iterator is None else iterator
+                has_matched = _read_through(batches, expected, meter, on_entry)
                 is_same = has_matched and (is_same or max(expected) >= 0)
     return is_same
 
 
-def _read_through(iterator: Iterator[Any], expected: list[int], meter: Meter) -> bool:
+def _read_through(
+    iterator: Iterator[Any], expected: list[int], meter: Meter, on_entry: Callable[[int], None]
+) -> bool:
     """Read up to the last of the expected entries, and return whether they have come.
 
     A state that counts prefetched batches leads to a later entry than the first. The checksums tell which.
@@ -271,6 +278,7 @@ def _read_through(iterator: Iterator[Any], expected: list[int], meter: Meter) ->
             entry = entry_of(next(iterator))
         except StopIteration:
             entry = END
+        on_entry(entry)
         meter.show(meter.done + 1)
         offsets = [offset for offset in offsets if offset + taken < len(expected)]
         offsets = [offset for offset in offsets if expected[offset + taken] in (entry, UNSEEN)]

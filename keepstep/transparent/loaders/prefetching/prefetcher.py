@@ -136,6 +136,8 @@ class Prefetcher:
         self._thread_work = _ThreadWork()
         self._restored: dict[str, Any] | None = None  # until the loader has been moved there
         self._inexact_reason: str | None = None
+        self.other_checksum: int | None = None
+        self._reread: list[int] = []  # the entries of the last attempt at a position
 
     @property
     def finished(self) -> bool:
@@ -248,6 +250,9 @@ class Prefetcher:
                 self._assign(state["settings"])
             if any(cells.read(rng, "") != before for rng, before in generators):
                 reason = "it draws from a global random number generator, which training also advances"
+                self.other_checksum = (
+                    None  # the generator has moved on, which says nothing about the position
+                )
         finally:
             for rng, before in generators:
                 cells.write(rng, "", before)
@@ -288,6 +293,7 @@ class Prefetcher:
         self._repeat(log, log.positions[-1], settings, {}, iterates_first=False)
         if not checkable:
             return "it had given no batch by which its saved position could be checked"
+        self.other_checksum = hash(tuple(self._reread))
         return (
             f"the batches that it repeated came out differently. Its {self.methods.save}() is incomplete, or it "
             "depends on timing, an unseeded generator or changed files"
@@ -333,7 +339,8 @@ class Prefetcher:
         entries = log.entries_after(position)
         if not entries and iterator is None and self.iterator() is not None:
             self._iterate()
-        return repeat_entries(entries, iterator, self._iterate, self._name())
+        self._reread = []
+        return repeat_entries(entries, iterator, self._iterate, self._name(), self._reread.append)
 
     def _present_iterator(self) -> Any:
         return substitutes.get(id(self.iterator()), self.iterator())

@@ -9,11 +9,12 @@ import json
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 import torch.distributed as dist
 
+from keepstep.core.causes import RecoveryFault
 from keepstep.core.events import (
     RecoveryAssumed,
     RecoveryInexact,
@@ -176,6 +177,34 @@ def report_inexact(session: Session, reason: str | None) -> None:
         )
 
 
+def report_reasons(session: Session) -> None:
+    """Tell the open incident all that is known so far against its bit-exact label."""
+    report_inexact(session, "; ".join(session.inexact.reasons()))
+
+
+def exit_unrestored(
+    session: Session,
+    rank: int,
+    reason: str,
+    fault: RecoveryFault,
+    *,
+    retry: bool = False,
+    has_trained: bool = False,
+) -> NoReturn:
+    """Tell the controller that this worker cannot restore `rank`, and exit. The options are those of `RestoreFailed`."""
+    session.link.deliver(
+        RestoreFailed(
+            worker=session.worker,
+            rank=rank,
+            reason=reason[:2000],
+            fault=fault,
+            retry=retry,
+            has_trained=has_trained,
+        )
+    )
+    session.terminate(f"cannot restore rank {rank}: {reason}", status=EXIT_WARMUP_FAILED)
+
+
 def fail_if_wrong(session: Session, *, has_trained: bool) -> None:
     """Report a recovery that is known to be wrong, and exit. Call before its state is stored, mirrored or committed.
 
@@ -190,16 +219,7 @@ def fail_if_wrong(session: Session, *, has_trained: bool) -> None:
         session.inexact.take_reason()
         return
     assert session.rank is not None
-    session.link.deliver(
-        RestoreFailed(
-            worker=session.worker,
-            rank=session.rank,
-            reason=wrong.reason[:2000],
-            fault=wrong.fault,
-            has_trained=has_trained,
-        )
-    )
-    session.terminate(f"the recovery is wrong: {wrong.reason}", status=EXIT_WARMUP_FAILED)
+    exit_unrestored(session, session.rank, wrong.reason, wrong.fault, has_trained=has_trained)
 
 
 def report_assumed(

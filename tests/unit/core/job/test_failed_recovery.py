@@ -18,7 +18,7 @@ from keepstep.core.events import (
 )
 from keepstep.core.job.failed_recovery import FallbackFacts, choose_fallback
 from keepstep.core.job.machine import JobMachine
-from keepstep.core.repeated_step import UNREPEATABLE_SCRIPT, StepComparison
+from keepstep.core.repeated_step import UNREPEATABLE_SCRIPT, StepComparison, needs_trial, with_other_batches
 from keepstep.core.scheduling.requeue import JobEnd, reason_to_requeue
 from keepstep.exit_codes import EXIT_RECOVERY_FAILED
 from tests.unit.core import transparent_job
@@ -40,11 +40,11 @@ def replaced(job):
     return job
 
 
-def differ(job, result, rank=1):
+def differ(job, result, rank=1, comparison=OTHER_LOSS):
     """Report a differing step, and return whether it is accepted."""
     worker, generation = job.generation.ranks[rank], job.generation.number
     report = StepDiffered(
-        worker=worker, generation=generation, step=STEP, comparison=OTHER_LOSS, result=result
+        worker=worker, generation=generation, step=STEP, comparison=comparison, result=result
     )
     is_accepted = bool(of(AcceptStep, job.send(report)))
     if not (is_accepted or job.machine.state.recovery.faults):
@@ -187,6 +187,28 @@ def test_first_attempt_of_a_step_that_raised_proves_nothing():
     raise_in(job, 1)
     replace_killed(job)
     assert differ(job, "a")
+
+
+def test_earlier_batches_are_evidence_even_after_a_step_that_raised():
+    job = training()
+    raise_in(job, 1)
+    replace_killed(job)
+    assert not any(differ(job, "same", comparison=with_other_batches(None)) for _ in range(3))
+    serve_save(job)
+    assert "a loader's position" in end_of(job)["reason"]
+
+
+@pytest.mark.parametrize(
+    ("step", "is_tried"),
+    [
+        (None, True),
+        (StepComparison(batches_differ=True), True),
+        (StepComparison(batches_differ=False), False),
+        (StepComparison(batches_differ=True, loss_difference=0.0), False),
+    ],
+)
+def test_repeated_step_can_clear_a_loader_that_has_reread_other_batches(step, is_tried):
+    assert needs_trial(with_other_batches(step), has_known_gap=True) == is_tried
 
 
 def test_last_copy_of_a_shard_is_not_risked_for_a_trial():

@@ -20,6 +20,7 @@ from keepstep.core.events import (
     WorkerSuspected,
 )
 from keepstep.core.state.incident import Incident
+from keepstep.exit_codes import EXIT_RECOVERY_FAILED
 from tests.unit.core.cluster import cluster
 from tests.unit.core.harness import of, report_failure, report_plan, started, training
 
@@ -75,6 +76,7 @@ def test_repeated_failed_generations_end_the_job() -> None:
         report_failure(job, 1)
         job.advance_time(0.2)
     assert "2 consecutive generations failed to resume training" in of(EndJob, job.past)[0].reason
+    assert of(EndJob, job.past)[0].exit_code == EXIT_RECOVERY_FAILED
 
 
 def test_failure_report_in_setup_restarts_all_ranks() -> None:

@@ -16,8 +16,10 @@ from torch import nn
 
 from keepstep.core.events import SelfCheckFailed, SelfCheckPassed
 from keepstep.errors import UsageError
+from keepstep.model_aware.state.diverged import DIVERGED
 from keepstep.model_aware.state.recorder import StateRecorder, decode_record
 from keepstep.model_aware.state.registry import Protected
+from keepstep.model_aware.state.variables import OTHER_VARIABLES
 from keepstep.wire.chunks import CHUNK_BYTES, digests_of
 from keepstep.wire.memory.shared_memory import KEPT_RECORDS, WorkerSegment
 from keepstep.worker.session.checks import SUCCESSES_TO_PASS, Checks
@@ -207,7 +209,28 @@ def test_only_records_that_may_lack_a_late_change_are_inexact(
     for payload, expected in zip(payloads, inexact, strict=True):
         target = make(state={})
         target.recorder.load(payload)
+        assert bool(target.protected.inexact.wrong) == expected
         assert bool(target.protected.inexact.take_reason()) == expected
+
+
+@pytest.mark.parametrize("change", ["a logged variable", "a generator", "an earlier step"])
+def test_other_late_changes_do_not_fail_a_recovery(make: Make, change: str) -> None:
+    state = {"count": 0}
+    variables = {"objects": {OTHER_VARIABLES: 0}}
+    rank = make(state=state)
+    rank.protected.per_rank[DIVERGED] = variables
+    for step in range(1, 4):
+        rank.barrier(step)
+        rank.recorder.write_block_end()
+        variables["objects"][OTHER_VARIABLES] += change == "a logged variable"
+        torch.rand(int(change == "a generator"))
+        state["count"] += change == "an earlier step" and step == 2
+        rank.start(step)
+    del rank.protected.per_rank[DIVERGED]
+    rank.barrier(4)
+    target = make(state={})
+    target.recorder.load(rank.newest())
+    assert target.protected.inexact.reasons() and not target.protected.inexact.wrong
 
 
 def test_a_new_entry_or_annex_is_recorded_but_is_not_a_late_change(make: Make) -> None:
@@ -231,7 +254,7 @@ def test_an_unsupported_value_late_in_training_ends_only_protection(make: Make) 
     rank.barrier(51)
     assert "state.handle" in rank.events[0].reason
     target.recorder.load(rank.newest())
-    assert "state.handle" in target.protected.inexact.take_reason()
+    assert "state.handle" in target.protected.inexact.wrong.reason
 
 
 def test_packing_for_one_copy_preserves_each_tensor() -> None:

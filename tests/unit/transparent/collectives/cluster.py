@@ -32,6 +32,7 @@ class Rank:
         self.rank = rank
         self.session: Any = SimpleNamespace(
             worker=rank,
+            world_size=len(shards),
             lock=threading.Condition(threading.RLock()),
             groups=GroupStatus(len(shards)),
             segment=SimpleNamespace(workload=Workload(), collectives=0),

@@ -16,6 +16,7 @@ from keepstep.core.types import Course, Generation
 from keepstep.core.worker.events import PlanAnnounced
 from keepstep.transparent.commit import verification
 from keepstep.transparent.commit.verification import MAX_ASSUMED
+from keepstep.worker.session.recovery import step_trial
 from tests.support.transparent_session import Exited
 from tests.unit.transparent.commit.rank import record_at
 
@@ -118,7 +119,7 @@ def test_differing_step_is_neither_stored_nor_committed_until_it_is_accepted(ran
 
 
 def test_step_that_is_never_accepted_ends_the_worker(rank, monkeypatch):
-    monkeypatch.setattr(verification.clock, "wait_for", lambda *_: False)
+    monkeypatch.setattr(step_trial.clock, "wait_for", lambda *_: False)
     repeat_with(rank, loss_difference=0.1)
     with pytest.raises(Exited):
         rank.step()

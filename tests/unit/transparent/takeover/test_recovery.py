@@ -178,7 +178,7 @@ class Rank:
             mirror,
         )
         if worker not in FIRST.ranks:
-            self.thread.receiver = mock.Mock(receive=self._receive)
+            self.thread.receiver = mock.Mock(receive=self._receive, journal_of=lambda step: ())
 
     def effect(self, name: str, answer=None):
         self.effects.append(f"{name} under the lock" if self.session.lock.depth else name)
@@ -199,7 +199,7 @@ class Rank:
         return mock.Mock(
             disconnect=lambda: self.effect("freeze log"),
             must_restart=lambda ranks: self.effect(f"ask log for {sorted(ranks)}", self.log_is_trimmed),
-            agree=lambda _, step, keeps: self.effect(
+            agree=lambda _, step, keeps, journal: self.effect(
                 f"agree on step {step} {'with' if keeps else 'without'} log",
                 ReplayPlan({}, frozenset(self.restart)),
             ),

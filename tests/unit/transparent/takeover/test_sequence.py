@@ -102,7 +102,7 @@ class Source(StateSource):
 def calls(monkeypatch):
     calls = Calls()
     monkeypatch.setattr(warmup, "decode", lambda pages: pages)
-    monkeypatch.setattr(loaders, "after_restore", lambda: calls("restart loaders"))
+    monkeypatch.setattr(loaders, "after_restore", lambda on_other_batch: calls("restart loaders"))
     return calls
 
 
