@@ -164,7 +164,7 @@ help:
 	@echo "make docs    update the generated reference and build the manual in build/site"
 	@echo "make soak    $(SOAK_KILLS) kills on one node, then $(SOAK_FAULTS) combined faults on several (root; SOAK_KILLS=n SOAK_FAULTS=n SEED=n)"
 	@echo "make soak-gpu  $(SOAK_FAULTS) faults of GPU clusters and 12 in Megatron, on the stub (SOAK_FAULTS=n SEED=n)"
-	@echo "make soak-world  90 faults, between which files and machines change (root; JOBS='0 3' CHANGES='tmp data' SEED=n)"
+	@echo "make soak-world  102 faults, between which files and machines change (root; JOBS='0 3' CHANGES='tmp data' SEED=n)"
 	@echo "make soak-healthy  78 pauses, outages and other disturbances without a fault (root; SOAK_PROCESSES=n SEED=n)"
 	@echo "make fuzz    $(FUZZ_INPUTS) corrupt or random messages for the decoder (FUZZ_INPUTS=n)"
 	@echo "make mutate  see whether unit tests catch small faults in changed lines (SINCE=commit COUNT=30 SEED=0)"
@@ -436,7 +436,7 @@ soak-gpu: venv-cuda venv-cuda-legacy
 	exit $$status
 
 soak-world: venv
-	$(RUN)/python -m tests.chaos.campaign --profile world --job $(or $(JOBS),0 1 2 3 4 5) \
+	$(RUN)/python -m tests.chaos.campaign --profile world --rounds 12 --job $(or $(JOBS),0 1 2 3 4 5) \
 	  $(if $(CHANGES),--changes $(CHANGES)) $(if $(SEED),--seed $(SEED))
 
 HEALTHY_CAMPAIGN = -m tests.chaos.campaign --rounds 6 --processes $(SOAK_PROCESSES) $(if $(SEED),--seed $(SEED))

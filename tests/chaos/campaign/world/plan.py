@@ -11,7 +11,7 @@ RANKS = 2
 JOBS = tuple(itertools.product(("own_loop", "with_trainer", "with_lightning"), ("ddp", "fsdp")))
 EDITS = ("module", "script", "config")
 #: These must cost no step and change no weight.
-HARMLESS = ("rotation", *EDITS, "shm", "tmp", "outage", "hang", "uptime", "preemption")
+HARMLESS = ("rotation", *EDITS, "shm", "tmp", "outage", "hang", "uptime", "preemption", "watchdog", "queue")
 #: The status must name these. The weights may differ after an upgrade, so it comes last.
 NAMED = ("data", "upgrade")
 CHANGES = (*HARMLESS, *NAMED)

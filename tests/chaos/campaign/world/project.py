@@ -38,7 +38,7 @@ class Project:
         self.last_step_file = last_step_file
         self._unedited: dict[str, str] = {}
 
-    def create(self, plan: WorldJobPlan) -> None:
+    def create(self, plan: WorldJobPlan, queue_url: str) -> None:
         self._write("train.py", (SCRIPTS / f"{plan.script}.py").read_text())
         self._write("workload.py", (SCRIPTS / "workload.py").read_text())
         config = {
@@ -46,6 +46,7 @@ class Project:
             "parallel": plan.parallel,
             "first_save": START_STEP,
             "save_every": SAVE_EVERY_STEPS if "rotation" in plan.changes else None,
+            "queue": queue_url if "queue" in plan.changes else None,
         }
         self._write("config.json", json.dumps(config))
         self.install_library(version=1)
@@ -61,10 +62,22 @@ class Project:
         found = (path for path in (self.folder / "results").rglob("*") if path.is_file())
         return {str(path.relative_to(self.folder)): path.read_bytes() for path in found}
 
-    @contextlib.contextmanager
-    def without_saves(self) -> Iterator[None]:
+    def items_ahead(self, rank: int) -> int:
+        """Return by how much the number of a rank's latest item from the queue exceeds its step."""
+        step, item = (self.folder / f"items-{rank}.txt").read_text().splitlines()[-1].split()
+        return int(item) - int(step)
+
+    def without_saves(self) -> contextlib.AbstractContextManager[None]:
         """Keep the script from saving. No job may run when this begins or ends, or the ranks could disagree."""
-        switch = self.last_step_file.with_name("saves-are-off")
+        return self._switched("saves-are-off")
+
+    def with_watchdog(self) -> contextlib.AbstractContextManager[None]:
+        """Have each step set an alarm that ends the rank."""
+        return self._switched("watchdog-is-on")
+
+    @contextlib.contextmanager
+    def _switched(self, name: str) -> Iterator[None]:
+        switch = self.last_step_file.with_name(name)
         switch.touch()
         try:
             yield

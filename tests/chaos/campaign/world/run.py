@@ -27,6 +27,7 @@ from tests.chaos.campaign.world.allocation import Allocation
 from tests.chaos.campaign.world.plan import EDITS, RANKS, WorldJobPlan, WorldRound
 from tests.chaos.campaign.world.project import LIBRARY, START_STEP, TOKENS, Project
 from tests.support.job import KEEPSTEP, spawn
+from tests.support.mock_service import mock_service
 from tests.support.shared_storage.server import serving
 from tests.support.users import give_to_user
 
@@ -60,13 +61,15 @@ class WorldCampaign:
 
     def run(self) -> None:
         """Raise AssertionError if the job fails a check."""
-        with serving(self._folder) as self._server:
+        with serving(self._folder) as self._server, mock_service() as self._queue:
+            for rank in range(RANKS):
+                self._queue.add_queue(f"/{rank}")
             # The campaign works on the server's own files, so its changes and reads are those of a third machine.
             self._project = Project(self._server.root / "project", self._folder / "last-step")
             self._run()
 
     def _run(self) -> None:
-        self._baseline.create(self._plan)
+        self._baseline.create(self._plan, self._queue.url)
         _torchrun(self._baseline, START_STEP)
         shutil.copytree(
             self._baseline.folder,
@@ -102,6 +105,15 @@ class WorldCampaign:
             return
         if change == "data":
             self._lose_data(self._rank_apart_from_spare(planned.rank))
+            return
+        if change == "watchdog":
+            with self._project.with_watchdog():
+                self._settle("the watchdog's start")
+                self._fault(change, planned.rank, self._kill_in_outage)
+            self._settle("the watchdog's end")
+            return
+        if change == "queue":
+            self._keep_queue(planned.rank)
             return
         if change == "rotation":
             before = self._until(self._project.own_checkpoints, "a checkpoint of the script")
@@ -213,6 +225,14 @@ class WorldCampaign:
         self._project.write_data(seed=1)
         self._project.undo_edits()
         self._resume("data")
+
+    def _keep_queue(self, rank: int) -> None:
+        """Neither a new spare's warm-up nor a recovery may take an item, unless the kill has cut off its answer."""
+        before = [self._project.items_ahead(other) for other in range(RANKS)]
+        self._renew_spare()
+        self._fault("queue", rank, self._kill)
+        before[rank] += "had no answer" in read_incidents(self._job.run_dir)[-1].get("unverified", "")
+        assert [self._project.items_ahead(other) for other in range(RANKS)] == before, self._job.output
 
     def _refuse_setting(self) -> None:
         """Launch the stopped job with an edited configuration, and then undo that."""

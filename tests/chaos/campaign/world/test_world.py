@@ -16,7 +16,12 @@ from tests.chaos.campaign.world.run import WorldCampaign
 @pytest.mark.root
 def test_job_in_a_changing_world_equals_the_baseline(tmp_path):
     require_namespaces()
-    plan = draw(1, 0, len(HARMLESS), ("rotation", "module", "shm", "uptime", "preemption", "data"))
+    plan = draw(
+        1,
+        0,
+        len(HARMLESS),
+        ("rotation", "module", "shm", "uptime", "preemption", "watchdog", "queue", "data"),
+    )
     totals = Counter()
     WorldCampaign(plan, tmp_path / "job", totals, print).run()
     assert totals["identical"] == 1 and all(totals[f"after {change}"] for change in plan.changes), totals

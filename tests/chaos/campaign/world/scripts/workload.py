@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 import time
+import urllib.request
 from pathlib import Path
 from time import monotonic
 
@@ -22,6 +23,8 @@ CONFIG = json.loads(Path("config.json").read_text())
 LAST_STEP_FILE = Path(os.environ["LAST_STEP_FILE"])
 RUN_TAG = os.environ.get("RUN_TAG")  # differs in each launch, which must not stop a resume
 SAVES_ARE_OFF = LAST_STEP_FILE.with_name("saves-are-off")
+WATCHDOG_IS_ON = LAST_STEP_FILE.with_name("watchdog-is-on")
+WATCHDOG_S = 20
 FEATURES = 16
 BATCH_SIZE = 2
 MAX_STEPS = 10_000
@@ -114,6 +117,13 @@ def end_step(model, step):
     previous_s = monotonic()
     with open(f"rank-{dist.get_rank()}.txt", "a") as results:
         results.write(f"{step} {digest}\n")
+    if CONFIG["queue"]:
+        with (
+            urllib.request.urlopen(f"{CONFIG['queue']}/{dist.get_rank()}") as item,
+            open(f"items-{dist.get_rank()}.txt", "a") as items,
+        ):
+            items.write(f"{step} {int(item.read())}\n")
+    signal.alarm(WATCHDOG_S if WATCHDOG_IS_ON.exists() else 0)
     last_step = int(LAST_STEP_FILE.read_text()) if LAST_STEP_FILE.exists() else None
     is_last = last_step is not None and step >= last_step
     if dist.get_rank() == 0:
