@@ -1,6 +1,6 @@
 """A model of what follows a doubtful recovery, on the production `JobMachine`.
 
-Rank 1 of two replicas is killed, and each of its new workers finds what the world says. Reports arrive in any order,
+Rank 1 of two replicas is killed or migrates, and each of its new workers finds what the world says. Reports arrive in any order,
 while workers die and the controller restarts from its ledger. The invariants:
 
 - No step commits after a worker has trained with wrong state, and wrong state is never saved.
@@ -21,12 +21,13 @@ from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.core.causes import RecoveryFault
 from keepstep.core.job.machine import JobMachine
-from keepstep.core.repeated_step import StepComparison
+from keepstep.core.repeated_step import StepComparison, with_other_batches
 from keepstep.exit_codes import EXIT_RECOVERY_FAILED
 from tests.model.suite import Mutant, Suite
 from tests.unit.core.checkpointing_job import stored
 from tests.unit.core.harness import of
 from tests.unit.core.job.checkpointing.test_giving_up import STEP, training
+from tests.unit.core.job.scheduling.test_migration import prepare, ready, vote
 
 SAVED_STEP = 6
 _CORE = "keepstep.core.job"
@@ -42,6 +43,7 @@ class FailedRecoveryWorld:
     finding: str
     outcome: str
     has_checkpoint: bool = False
+    migrates: bool = False
     crashes: int = 1
     restarts: int = 1
 
@@ -55,6 +57,9 @@ class FailedRecoveryState:
     def __init__(self, world: FailedRecoveryWorld) -> None:
         saved_step = SAVED_STEP * world.has_checkpoint
         job = training(saved_step=saved_step, max_restarts=9, gather_s=0.0, report_grace_s=0.0)
+        if world.migrates:
+            ready(job, prepare(job, 1))
+            vote(job, 0)
         self.world = world
         self.machine = job.machine
         self.now_s = job.now_s
@@ -71,7 +76,10 @@ class FailedRecoveryState:
         }
         self.has_repeated: set[int] = set()
         self.is_tainted = False  # rank 0 has used a result that is reported as wrong
-        self.unsent[1].append(evt.WorkerExited(worker=1, status=-9))
+        if world.migrates:
+            self.repeat_step(2, job.generation.number)
+        else:
+            self.exit(1)
 
     def key(self) -> int:
         job = self.machine.state
@@ -109,6 +117,8 @@ class FailedRecoveryState:
                 self.exit(worker)
             case act.Announce(generation=generation) if generation.fresh and generation.number:
                 self.outcome = "restart" if generation.start_step == STEP else "rollback"
+            case act.Announce(generation=generation) if generation.ranks[1] == 1 and generation.number:
+                self.outcome = "source goes on"
             case act.Announce(generation=generation) if generation.number:
                 self.repeat_step(generation.ranks[1], generation.number)
             case act.AcceptStep(worker=worker) if self.is_running(worker):
@@ -154,7 +164,9 @@ class FailedRecoveryState:
                     worker=worker,
                     generation=generation,
                     step=STEP,
-                    comparison=StepComparison(loss_difference=0.2),
+                    comparison=with_other_batches(None)
+                    if self.world.migrates
+                    else StepComparison(loss_difference=0.2),
                     result="same" if finding == "same" else str(worker),
                 )
             )
@@ -236,7 +248,8 @@ class FailedRecoveryModel:
     def violation(self, state: FailedRecoveryState) -> str:
         if state.is_tainted and STEP in state.saved_steps:
             return "wrong state is saved"
-        if state.outcome not in ("", self.world.outcome):
+        has_target_crashed = state.outcome == "source goes on" and state.crashes < self.world.crashes
+        if state.outcome not in ("", self.world.outcome) and not has_target_crashed:
             return f"the outcome is {state.outcome}"
         return state.bad
 
@@ -247,7 +260,9 @@ class FailedRecoveryModel:
 HIDDEN = FailedRecoveryWorld("same", "saved end", has_checkpoint=True)
 RANDOM = FailedRecoveryWorld("random", "accepted")
 LOST = FailedRecoveryWorld(RecoveryFault.LOST_STATE, "rollback", has_checkpoint=True)
+RANDOM_LOADER = FailedRecoveryWorld("random", "accepted", migrates=True)
 QUICK = {
+    "failed recovery: a random loader migrates": RANDOM_LOADER,
     "failed recovery: hidden state": HIDDEN,
     "failed recovery: a random script": RANDOM,
     "failed recovery: lost state": LOST,
@@ -256,8 +271,16 @@ QUICK = {
         RecoveryFault.SNAPSHOT, "rollback", has_checkpoint=True
     ),
 }
-FULL = {"failed recovery: two restarts": FailedRecoveryWorld("same", "saved end", restarts=2)}
+FULL = {
+    "failed recovery: two restarts": FailedRecoveryWorld("same", "saved end", restarts=2),
+    "failed recovery: a wrong loader migrates": FailedRecoveryWorld("same", "saved end", migrates=True),
+}
 MUTANTS = {
+    "failed recovery: retire the source": Mutant(
+        RANDOM_LOADER,
+        "the outcome is source goes on",
+        {"replaces": {f"{_CORE}.retries.differences.retire_donors": lambda *_: None}},
+    ),
     "failed recovery: ask further workers": Mutant(
         HIDDEN,
         "the outcome is accepted",
