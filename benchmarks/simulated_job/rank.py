@@ -307,6 +307,9 @@ class SimulatedWorker:
     def before_vote(self, *, is_held: bool) -> None:
         self._rebuilder.before_vote(is_held=is_held)
 
+    def journal_of(self, step: int) -> tuple[bytes, ...]:
+        return ()
+
     def receive(
         self, generation: Generation, action: worker_events.ReceiveState | worker_events.RebuildState
     ) -> bool:
