@@ -202,6 +202,7 @@ class Collectives:
         with self._log.lock:
             self._log.pool = BufferPool()
             self.issuer.results.clear()
+        self.issuer.on_meeting = lambda: None
         self.saves.release()
 
     def why_job_cannot_recover(self) -> str | None:
