@@ -75,6 +75,38 @@ class _OpenFile(NamedTuple):
     path: str
 
 
+class _RawWriter:
+    """Stands for the `write` of the raw file under `file`.
+
+    Unlike that method, `write` is Python code, in which a signal handler can raise after the bytes are in the file.
+    The file's buffer takes that for a failed write, and offers the same bytes again.
+    """
+
+    def __init__(self, file: Any, write: Callable[[Any], int]) -> None:
+        raw = _raw(file)
+        self._raw = weakref.ref(raw)
+        self._write = write
+        self._is_buffered = file is not raw and raw.seekable()
+        self._unacknowledged = b""
+
+    def __call__(self, data: Any) -> int:
+        written, self._unacknowledged = self._unacknowledged, b""
+        if written and bytes(data).startswith(written):
+            return len(written)
+        raw: Any = self._raw()
+        position = raw.tell() if self._is_buffered else None
+        try:
+            return self._write(data)
+        except BaseException:
+            if self._is_buffered and raw.tell() != position:
+                self._unacknowledged = bytes(data)
+            raise
+
+
+#: A handler that raises in here can also keep a write from the undo log.
+WRITING_CODE = frozenset({_RawWriter.__call__.__code__})
+
+
 class Interceptor:
     """The patches of this process. They journal the calls of the main thread, and of its segment's thread pool tasks.
 
@@ -257,15 +289,15 @@ class Interceptor:
                 self._writing = [*still_open, _OpenFile(weakref.ref(file), path)]
 
     def _follow_position(self, opened: _OpenFile) -> bool:
-        if (raw := _raw(opened.file())) is None:
+        if (raw := _raw(file := opened.file())) is None:
             return False
         with contextlib.suppress(OSError):  # the script has closed its descriptor
-            raw.write = functools.partial(self._continue, weakref.ref(raw), [raw.tell()])
+            raw.write = _RawWriter(file, functools.partial(self._continue, weakref.ref(raw), [raw.tell()]))
         return True
 
     def _count_writes(self, opened: _OpenFile) -> None:
-        if (raw := _raw(opened.file())) is not None:
-            raw.write = functools.partial(self._append, weakref.ref(raw), opened.path)
+        if (raw := _raw(file := opened.file())) is not None:
+            raw.write = _RawWriter(file, functools.partial(self._append, weakref.ref(raw), opened.path))
 
     def _release(self, opened: _OpenFile) -> None:
         if (raw := _raw(file := opened.file())) is None:
@@ -375,11 +407,15 @@ class Interceptor:
         raw = _raw(getattr(handler, "stream", None))
         attributes = {} if raw is None or "write" in vars(raw) else vars(raw)
         if raw is not None:
-            attributes["write"] = functools.partial(self._write, weakref.ref(raw))
+            attributes["write"] = _RawWriter(handler.stream, functools.partial(self._write, weakref.ref(raw)))
         log = self.undo_log
         before = FileState.of(path) if log is not None and raw is None else None
         try:
             return self._change(Effect.LOG, path, origin, functools.partial(original, handler, record), True)
+        except BaseException:
+            with contextlib.suppress(OSError, ValueError):
+                handler.flush()  # while the `_RawWriter` still knows what has been written
+            raise
         finally:
             attributes.pop("write", None)
             # What a handler does to its files within a record is not intercepted.

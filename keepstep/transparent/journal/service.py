@@ -260,6 +260,7 @@ class FileJournal:
         log.step = session.machine.step_count
         interceptor.undo_log = log
         stop_signal.handler_context = self._handler_context
+        stop_signal.uninterruptible = interception.WRITING_CODE
         self._update_undo_state()
 
     def _update_undo_state(self) -> None:

@@ -6,6 +6,7 @@ may exit, or set a flag that a transparent-mode snapshot would carry into the ne
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import ctypes
 import os
@@ -13,8 +14,9 @@ import queue
 import signal
 import sys
 import threading
+import traceback
 from collections.abc import Callable, Iterable
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any
 
 from torch.utils.data._utils import signal_handling
@@ -30,6 +32,8 @@ _native: Any = sys.modules["_signal"]  # `signal` looks its functions up there a
 
 #: Returns the context in which the script's handler runs. That is often inside `optimizer.step()`, after the save.
 handler_context: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
+#: The script's handler does not run inside these functions, which stand for calls that no handler could interrupt.
+uninterruptible: frozenset[CodeType] = frozenset()
 
 
 class _Deferral:
@@ -69,6 +73,9 @@ class _Deferral:
         self.pending.add(number)  # before `released` is read, so that one of the two threads acts
         if number not in self.released:
             self.received.put(number)
+        elif frame and any(outer.f_code in uninterruptible for outer, _ in traceback.walk_stack(frame)):
+            # The new thread needs the GIL, so the signal returns a little later.
+            _thread.start_new_thread(signal.pthread_kill, (threading.get_ident(), number))
         elif callable(handler := self.handlers[number]):
             self.pending.discard(number)
             if number == signal.SIGTERM:

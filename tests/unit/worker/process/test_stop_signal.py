@@ -72,3 +72,41 @@ assert calls and not stop_signal.recently_handled(), "a regular signal must not 
 def test_other_signals_are_deferred_each_time_unless_native_code_handles_them() -> None:
     done = subprocess.run([sys.executable, "-c", OTHER_SIGNALS], capture_output=True, text=True, timeout=100)
     assert done.returncode == 0 and "most recent call first" in done.stderr, done.stderr
+
+
+INTERRUPTED_APPEND = """
+import logging, signal, sys, time
+from keepstep.transparent.journal import interception, outputs
+from keepstep.transparent.journal.operations import JournalWriter
+from keepstep.worker.process import stop_signal
+
+path, case = sys.argv[1:]
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(3))
+if case == "deferred":
+    stop_signal.defer(["SIGTERM"], lambda name: True, 60)
+    stop_signal.deliver("SIGTERM")
+    stop_signal.uninterruptible = interception.WRITING_CODE
+
+def after_write(*_):
+    outputs.output_tracker.note_append = lambda *_: None
+    signal.raise_signal(signal.SIGTERM)
+    print("noted")
+
+outputs.output_tracker.note_append = after_write
+logging.basicConfig(filename=path, format="%(message)s")
+interception.install().begin_segment(lambda: JournalWriter(lambda *_: None, ""))
+if case == "log":
+    logging.error("row")
+else:
+    with open(path, "a") as rows:
+        rows.write("row\\n")
+time.sleep(60)
+"""
+
+
+@pytest.mark.parametrize("case", ["deferred", "file", "log"])
+def test_handler_that_exits_within_an_append_repeats_no_row(tmp_path, case) -> None:
+    command = [sys.executable, "-c", INTERRUPTED_APPEND, tmp_path / "rows.txt", case]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100)
+    assert (done.returncode, (tmp_path / "rows.txt").read_text()) == (3, "row\n"), done.stderr
+    assert ("noted" in done.stdout) == (case == "deferred")
