@@ -18,7 +18,7 @@ class InexactReasons:
     """Reasons that apply to every later recovery, or only to the one in progress.
 
     Attributes:
-        wrong: The first reason for which the job must not go on with the recovery in progress.
+        wrong: Why the job must not go on with the recovery in progress.
         other_batches: The checksums of batches that a restored loader has read again, with another result than the lost
             rank's. Only a further worker can show whether the loader is random, or its position wrong.
     """
@@ -40,7 +40,11 @@ class InexactReasons:
     def mark_wrong(self, reason: str, fault: RecoveryFault = RecoveryFault.LOST_STATE) -> None:
         """Have the recovery in progress fail at its next `fail_if_wrong`."""
         self.mark(reason, once=True)
-        self.wrong = self.wrong or WrongRecovery(fault, reason)
+        if (earlier := self.wrong) is not None:
+            # No rollback makes up for hidden state, whatever else is wrong.
+            fault = earlier.fault if earlier.fault is RecoveryFault.HIDDEN_STATE else fault
+            reason = earlier.reason if reason in earlier.reason else f"{earlier.reason}; {reason}"
+        self.wrong = WrongRecovery(fault, reason)
 
     def reasons(self, *, lasting: bool = False) -> list[str]:
         """Return why the current recovery may be inexact; with `lasting`, only reasons that outlast it."""

@@ -36,6 +36,7 @@ def test_each_script_meets_every_change_with_the_named_ones_last():
 
 
 def test_selected_changes_keep_the_seeds_order_and_ranks():
+    rounds = len(HARMLESS)
     selected = ("tmp", "script", "outage")
-    expected = tuple(planned for planned in draw(5, 3, 10).rounds if planned.change in selected)
-    assert draw(5, 3, 10, selected).rounds == expected != draw(6, 3, 10, selected).rounds
+    expected = tuple(planned for planned in draw(5, 3, rounds).rounds if planned.change in selected)
+    assert draw(5, 3, rounds, selected).rounds == expected != draw(6, 3, rounds, selected).rounds
