@@ -58,6 +58,7 @@ from keepstep.transparent.snapshot.interpreter.thread_survey import is_harmless
 from keepstep.transparent.snapshot.kinds.selected_variables import REPLACED_METHODS
 from keepstep.transparent.snapshot.modules import class_location, namespace_of, per_class, type_name
 from keepstep.transparent.snapshot.rules import rule_for
+from keepstep.worker.process.timers import patches as timer_patches
 
 MAX_PARTS = 256  # a further one that the script holds is left to the thread survey
 _ROLE = "role in a prefetching loader"  # the key by which a snapshot's nodes of this rule are known
@@ -154,7 +155,8 @@ def _running_methods(*, stops_at_harmless: bool = False) -> Iterator[tuple[Any, 
     """Yield the object and the code of each method on this thread's stack, innermost first."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         code = frame.f_code
-        if frame.f_globals is globals():
+        # The timers patch `Thread.start` too, and their frame must not pass for the thread's starter.
+        if frame.f_globals is globals() or frame.f_globals is vars(timer_patches):
             continue
         if stops_at_harmless and is_harmless(str(frame.f_globals.get("__name__"))):
             return
