@@ -27,6 +27,7 @@ from keepstep.patching.builtin_functions import can_redirect, implementation_of,
 from keepstep.patching.patches import Patches
 from keepstep.patching.pytorch import torch_patches
 from keepstep.system.code_origin import CodeOrigin, origin_of
+from keepstep.transparent.tensors.storages.slots import written_keys
 from keepstep.worker.process.columns import run_all
 from keepstep.worker.process.forked_children import never_free
 from keepstep.worker.process.uncompiled import never_compile
@@ -41,8 +42,6 @@ _METADATA = """
 _WRITING_CALL = re.compile(rb"\btorch\.(\w+_(?=\()|\w+(?=\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*?\bout\s*=))")
 
 _guarded: dict[int, Callable[[int], None]] = {}  # by `UntypedStorage._cdata`
-#: The keys of all storages whose writes were announced, until a capture clears it.
-written_keys: set[int] = set()
 _patches = Patches()
 
 

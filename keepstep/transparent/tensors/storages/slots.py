@@ -20,7 +20,6 @@ from typing import cast
 from torch import Tensor, UntypedStorage
 
 from keepstep.transparent.snapshot.large_data.page_guards import MemorySpan, PageGuards
-from keepstep.transparent.tensors.serving.interception import written_keys
 from keepstep.transparent.tensors.storages import memory, pages, readings
 from keepstep.transparent.tensors.storages.embedding_tables import table_storages
 from keepstep.transparent.tensors.storages.pages import PAGE_BYTES, StorageRow
@@ -43,6 +42,9 @@ _SIZE_AND_SLOT = operator.attrgetter("size_bytes", "slot")
 
 #: The version counters of the tensors that view a storage. It is a number if they are all equal.
 Versions = int | frozenset[int]
+
+#: The `_cdata` of each storage for which `serving/interception.py` has seen an in-place call since the last capture.
+written_keys: set[int] = set()
 
 
 class StorageFlag(enum.IntEnum):
