@@ -150,20 +150,22 @@ def test_resume_survives_the_loss_of_its_start_checkpoint_and_configuration(tmp_
     assert_continues(baseline, *runs)
 
 
-@pytest.mark.parametrize(
-    ("name", "data", "text"),
-    [
-        ("tokens.bin", INPUTS["later.bin"], "the file tokens.bin has changed"),
-        (LIBRARY, UPGRADE, "the library losses in site-packages has changed"),
-    ],
-    ids=["data", "library"],
-)
-def test_status_names_a_change_before_any_failure(tmp_path, name, data, text):
-    plan = [replace_files(5, {name: data}), until_status_names(6, text), Kill(8)]
-    outcome = run_protected(tmp_path, JOB, plan)
+def test_status_names_changed_data_that_the_spares_node_lacks(tmp_path):
+    text = "the file tokens.bin has changed"
+    plan = [replace_files(5, {"tokens.bin": INPUTS["later.bin"]}), until_status_names(6, text), Kill(8)]
+    outcome = run_protected(tmp_path, replace(JOB, nodes=2), plan)
     [incident] = outcome.incidents
     assert outcome.exit_code == 0 and not incident["bit_exact"], outcome.describe()
     assert text in incident["inexact_reason"]
+
+
+def test_status_names_an_upgrade_that_then_fails_a_recovery(tmp_path):
+    text = "the library losses in site-packages has changed"
+    plan = [replace_files(5, {LIBRARY: UPGRADE}), until_status_names(6, text)]
+    after_a_loss = {"KEEPSTEP_FAULTS": '["rank=1,step=9,at=before_commit"]'}
+    outcome = run_protected(tmp_path, replace(JOB, environment=after_a_loss), plan)
+    assert outcome.exit_code == EXIT_RECOVERY_FAILED, outcome.describe()
+    assert text in outcome.ledger("end")[0]["reason"]
 
 
 def test_replacement_gets_a_file_that_was_mapped_and_replaced_just_before_the_failure(tmp_path):

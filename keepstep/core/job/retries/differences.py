@@ -89,6 +89,8 @@ def _may_commit(state: JobState, incident: Incident, event: StepDiffered, now_s:
         f"{len(workers)} workers have repeated step {event.step} with the same result, but the lost one had "
         f"{difference}. So the training depends on something that the snapshot lacks, such as {example}"
     )
+    if incident.inexact_reason:
+        reason += f" ({incident.inexact_reason})"
     failure = RestoreFailed(
         worker=event.worker, rank=rank, reason=reason, fault=RecoveryFault.HIDDEN_STATE, has_trained=True
     )
