@@ -15,9 +15,8 @@ from keepstep.transparent.checkpointing.identity import ScriptIdentity
 
 HEADER, RECORD, VALUES = "header", "record", "values"  # names of blobs
 CLOCKS = "clocks"  # the key of the snapshot's `ClockReading` in `contents`
-LACKS_CHANGE = (
-    "the snapshot lacks a change in "  # begins those `doubts` for which a rollback skips the checkpoint
-)
+# A rollback skips a checkpoint if one of its `doubts` begins with this.
+LACKS_CHANGE = "the snapshot lacks a change in "
 # The version of the header, the record and the pages of a snapshot. Raise it once in each release that writes
 # something that the previous release cannot read. Earlier formats stay readable: see tests/compat.
 # Release 0.4.0 wrote 2 although 0.3.0 cannot read its pages, so a reader must not tell those two apart by this number.

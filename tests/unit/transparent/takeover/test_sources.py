@@ -272,6 +272,17 @@ def test_only_a_new_launch_resumes_wrong_tensors(make_resumption, session, parts
     assert control.loaded.called != is_rollback
 
 
+@pytest.mark.parametrize("doubt", [f"{resumption.LACKS_CHANGE}table", "a library's cache"])
+def test_rollback_skips_only_a_checkpoint_that_is_known_to_lack_a_change(make_resumption, parts, doubt):
+    control = parts.checkpoints
+    control.is_rollback = True
+    control.reject_if_wrong = functools.partial(CheckpointControl.reject_if_wrong, control)
+    parts.stored.header.doubts = (doubt,)
+    with contextlib.suppress(Exited):
+        make_resumption().load_tensors(None)
+    assert control.loaded.called == ("table" not in doubt)
+
+
 def test_resumption_rejects_a_change_that_only_the_restore_reveals(make_resumption, parts):
     source = make_resumption()
     parts.observer.changes.return_value = [mock.Mock(library=None)]
