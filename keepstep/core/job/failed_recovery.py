@@ -22,7 +22,6 @@ from keepstep.core.job.startup import advance_startup, restart_all_ranks
 from keepstep.core.state.checkpoints import LastSave
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase
-from keepstep.exit_codes import EXIT_RECOVERY_FAILED
 
 
 class FallbackFacts(NamedTuple):
@@ -130,7 +129,7 @@ def restart_after_saving(state: JobState, reason: str, why: str, now_s: float) -
     """Restart all ranks although they are alive. `why` says why no further generation is tried."""
     count_lost_steps(state)
     if protection(state).on:
-        state.recovery.last_exit_code = EXIT_RECOVERY_FAILED
+        state.recovery.give_up_generations()
     last = LastSave(
         exit_code=state.recovery.last_exit_code or 1,
         reason=f"{reason}; {why_not_recovered(state, why)}",

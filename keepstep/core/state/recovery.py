@@ -160,7 +160,11 @@ class RecoveryState:
     def use_failed_recovery_code(self) -> None:
         """If the recovery has failed, have the job's exit code say that, whichever rank was lost last."""
         if self.faults:
-            self.last_exit_code = EXIT_RECOVERY_FAILED
+            self.give_up_generations()
+
+    def give_up_generations(self) -> None:
+        """Note that no further generation is tried, so that the recovery has failed."""
+        self.last_exit_code = EXIT_RECOVERY_FAILED
 
     def dismiss_report(self) -> None:
         self.failure_report = None

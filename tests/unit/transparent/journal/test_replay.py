@@ -63,7 +63,7 @@ def test_effects_happen_once(tmp_path, segment):
         ("marker_that_is_measured", "marker done"),
         ("marker_that_is_stamped", "marker done"),
         ("changed_in_place", "last.pt in place"),
-        ("large_file_read_and_replaced", "large.pt, which the lost rank had replaced"),
+        ("large_file_read_and_replaced", "large.pt, which has been replaced or removed"),
         ("sql_virtual_table", "runs.db may be repeated or lost"),
         ("sql_changed_schema", "changes its schema"),
         ("shell_command", "has run `mv last.pt"),
