@@ -26,6 +26,7 @@ ONE_RANK = ("--ranks", "1", "--spares", "0")  # for tests that need no replaceme
 
 # Flags make the training depend on an unseeded generator or on an unregistered counter.
 SMALL = """
+import os
 import sys
 import torch
 from torch import nn
@@ -42,7 +43,8 @@ forgotten = [0]
 for step in run.steps(until=10**9 if "endless" in sys.argv else 8):
     with step:
         forgotten[0] += "forgetful" in sys.argv
-        loss = (model(torch.randn(4)) + forgotten[0]).square().mean()
+        os.environ.update(OFFSET=str(forgotten[0]))  # a value that plainly reached the loss would fail the recovery
+        loss = (model(torch.randn(4)) + int(os.getenv("OFFSET"))).square().mean()
         loss.backward()
         torch.distributed.all_reduce(model.weight.grad)
         torch.distributed.all_reduce(model.bias.grad)
