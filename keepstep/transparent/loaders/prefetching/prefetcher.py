@@ -242,6 +242,7 @@ class Prefetcher:
         """After a restore, move the loader. Raises what its methods raise, unless another attempt succeeds."""
         if (state := self._restored) is None:
             return
+        self.other_checksum = None  # that of a warm-up's waypoint
         log = PositionLog(state["count"], state["log"])
         generators = [(rng, cells.read(rng, "")) for rng in host_generators().values()]
         try:
@@ -250,9 +251,8 @@ class Prefetcher:
                 self._assign(state["settings"])
             if any(cells.read(rng, "") != before for rng, before in generators):
                 reason = "it draws from a global random number generator, which training also advances"
-                self.other_checksum = (
-                    None  # the generator has moved on, which says nothing about the position
-                )
+                # The generator has moved on, so other batches say nothing about the position.
+                self.other_checksum = None
         finally:
             for rng, before in generators:
                 cells.write(rng, "", before)
