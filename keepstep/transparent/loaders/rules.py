@@ -19,7 +19,7 @@ class DataSource(Protocol):
     """A pool of loader workers or a library's stream, which a restore starts again at the recorded position.
 
     Attributes:
-        other_checksum: After `catch_up`, that of what it has read again, if the lost rank's was another.
+        other_checksum: After `catch_up`, the checksum of the batches that it has reread, if they differ from the lost rank's.
     """
 
     other_checksum: int | None
