@@ -34,7 +34,8 @@ from keepstep.agent.workers import cleanup, limits
 from keepstep.cli.main import main as keepstep_main
 from keepstep.client import job as client
 from keepstep.core.state.nodes import SPARE_LABEL
-from keepstep.ledger.rundir import RunDirectory, write_private
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.system import private_files
 from keepstep.wire.transport.tls import TlsFiles
 from tests.support.certificates import Authority
 
@@ -119,7 +120,7 @@ class SimulatedJob:
         torch.set_num_threads(1)
         table = ModelTable()
         tls = Authority(folder / "authority").issue("node")
-        write_private(folder / "token", secrets.token_hex(32))
+        private_files.replace(folder / "token", secrets.token_hex(32))
         (folder / "train.py").touch()
         security = [f"--token-file={folder}/token", f"--tls-cert={tls.cert}", f"--tls-key={tls.key}"]
         security.append(f"--tls-ca={tls.ca}")

@@ -258,9 +258,7 @@ class Agent:
 
     async def _open_socket(self) -> WorkerSocket:
         try:
-            await result_within(
-                STARTUP_WAIT_S, partial(self._config.run_dir.mkdir, parents=True, exist_ok=True)
-            )
+            await result_within(STARTUP_WAIT_S, RunDirectory(self._config.run_dir).make_root)
         except OSError as error:
             # The directory is also made with each log, so an outage or a full disk may pass.
             if not self.joined and error.errno not in TRANSIENT_ERRNOS:

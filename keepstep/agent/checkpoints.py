@@ -26,6 +26,7 @@ from keepstep.core.checkpoints.types import CheckpointSpec, StoredCheckpoint
 from keepstep.core.events import CheckpointCommitted, CheckpointsFound, Event, NodeSignalled
 from keepstep.ledger import checkpoints
 from keepstep.ledger.checkpoint_progress import read_progress, write_progress
+from keepstep.system import private_files
 from keepstep.system.event_loop import result_within
 from keepstep.wire.messages import JobSpec
 
@@ -163,7 +164,7 @@ class CheckpointService:
 
     def _find(self, directory: Path, request: FindCheckpoints) -> CheckpointsFound:
         run = self._spec.run
-        directory.mkdir(parents=True, exist_ok=True)
+        private_files.make_users_directory(directory)
         if checkpoints.other_runs(directory, run):
             raise ValueError("another running job is using it. Give each job its own directory")
         with contextlib.suppress(OSError):

@@ -33,6 +33,7 @@ from torch.distributed.checkpoint.metadata import (
 from keepstep.checkpoint import layout
 from keepstep.checkpoint.data_files import Range
 from keepstep.checkpoint.pieces import KeyPath
+from keepstep.system import private_files
 
 Shape = tuple[int, ...]
 
@@ -227,7 +228,7 @@ class Export:
         )
         # Streaming saves a copy of a large job's metadata.
         temporary = path / layout.metadata_draft(rank)
-        with temporary.open("wb") as file:
+        with open(temporary, "wb", opener=private_files.opener) as file:
             pickle.dump(metadata, file)
         layout.sync(temporary)
         temporary.replace(path / layout.DCP_METADATA)

@@ -7,8 +7,11 @@ import errno
 import os
 import re
 import secrets
+from collections.abc import Callable
 from io import BufferedWriter
 from pathlib import Path
+
+from keepstep.system import private_files
 
 MANIFEST = "manifest.json"
 DRAFT = "manifest.draft"  # written by the last rank, and turned into the manifest by the commit
@@ -71,7 +74,7 @@ def is_lost_race(error: OSError) -> bool:
 def claim(path: Path) -> bool:
     """Create an empty file, and return False if it exists. Several nodes may get True. Raises OSError."""
     try:
-        path.touch(exist_ok=False)
+        private_files.touch(path, exist_ok=False)
     except OSError as error:
         if not is_lost_race(error):
             raise
@@ -114,7 +117,8 @@ def disown(path: Path) -> None:
 
 def create(path: Path) -> None:
     """Create a checkpoint's directory, unless another rank has. Raises OSError."""
-    path.mkdir(parents=True, exist_ok=True)
+    private_files.make_users_directory(path.parent)
+    private_files.make_directory(path)
     names = os.listdir(path)
     if MANIFEST in names or (names and (path.is_symlink() or _marker(path).name not in names)):
         raise FileExistsError(errno.EEXIST, "The directory is in use", str(path))
@@ -137,12 +141,12 @@ def remove(path: Path) -> None:
         except OSError:
             # A rank is still writing, or NFS keeps a deleted file that is open: leave it to the next cleanup.
             if any(is_own_file(name) or name.startswith(".nfs") for name in os.listdir(path)):
-                _marker(path).touch()
+                private_files.touch(_marker(path))
 
 
 def open_private(path: Path) -> BufferedWriter:
     """Open a new file with mode 600. Raises OSError."""
-    return open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600))
+    return open(path, "xb", opener=private_files.secret_opener)
 
 
 def create_private(path: Path, data: bytes) -> None:
@@ -153,11 +157,13 @@ def create_private(path: Path, data: bytes) -> None:
         os.fsync(file.fileno())
 
 
-def write_atomically(path: Path, data: bytes) -> None:
+def write_atomically(
+    path: Path, data: bytes, opener: Callable[[str, int], int] | None = private_files.opener
+) -> None:
     """Write a file that is either complete or absent after a crash. The caller syncs the directory."""
     temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp")
     try:
-        with open(temporary, "xb") as file:
+        with open(temporary, "xb", opener=opener) as file:
             file.write(data)
             file.flush()
             os.fsync(file.fileno())

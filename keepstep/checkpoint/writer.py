@@ -21,6 +21,7 @@ from keepstep.checkpoint import data_files, layout
 from keepstep.checkpoint.export import Export
 from keepstep.checkpoint.manifest import CheckpointError, CheckpointManifest, FileSum
 from keepstep.checkpoint.pieces import Piece, has_nan, on_host
+from keepstep.system import private_files
 
 FILE_BYTES = 256 << 20  # a data file is larger only if it holds a single tensor
 
@@ -198,7 +199,7 @@ class _PartWriter:
         digests = [data_files.content_digest(tensor) for tensor in tensors]
         path = self._path / data_files.file_name(digests)
         try:
-            with open(path, "xb") as file:
+            with open(path, "xb", opener=private_files.opener) as file:
                 self.created.append(path)
                 checksum, ranges = data_files.write_tensors(file, tensors)
         except OSError as error:

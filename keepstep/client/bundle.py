@@ -41,7 +41,6 @@ def make_bundle(run: Job, incident: Mapping[str, Any], out: Path) -> list[str]:
     draft = out.with_name(f".{out.name}.{os.getpid()}")
     try:
         left_out = bundle.write_bundle(draft, f"incident-{number}", summary, redacted, collected.parts())
-        os.chmod(draft, 0o600)
         draft.rename(out)
     except OSError as error:
         draft.unlink(missing_ok=True)

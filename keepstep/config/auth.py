@@ -18,6 +18,8 @@ from keepstep.config.addresses import Endpoint, parse_join
 from keepstep.errors import UsageError
 from keepstep.inputs.files import decode, read_bytes, read_limited, wide_encoding
 from keepstep.inputs.limits import MAX_PEM_BYTES
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.system import private_files
 from keepstep.wire.transport.tls import TlsFiles, check_files
 
 TOKEN_VARIABLE = "KEEPSTEP_JOB_TOKEN"
@@ -62,7 +64,10 @@ def read_secret(path: Path, what: str) -> str:
             info = os.fstat(file.fileno())
             if not stat.S_ISREG(info.st_mode):
                 raise UsageError(f"{what} {path} is not a regular file")
-            if info.st_mode & 0o077:
+            is_teams = path.name == RunDirectory(
+                path.parent
+            ).read_token_file.name and private_files.is_team_directory(path.parent)
+            if info.st_mode & (0o037 if is_teams else 0o077):
                 mode = stat.S_IMODE(info.st_mode)
                 raise UsageError(
                     f"{what} {path} can be read by others (mode {mode:03o}): chmod 600 {path}, "

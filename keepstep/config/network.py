@@ -13,6 +13,7 @@ from keepstep.inputs.files import read_text
 from keepstep.inputs.limits import MAX_TOPOLOGY_BYTES, MIB, format_bytes
 from keepstep.monitor.network.paths.ibnetdiscover import condense
 from keepstep.monitor.network.paths.topology import read_topology
+from keepstep.system import private_files
 
 MAX_JOB_TOPOLOGY_BYTES = 2 * MIB  # the failover state, which contains it, must fit into one message
 
@@ -45,9 +46,9 @@ def resolve_network(settings: Mapping[str, Any]) -> NetworkOptions | None:
 
 def save_topology(text: str, folder: Path) -> Path:
     """Write a copy of the topology into `folder`, and return its path. Raises OSError."""
-    folder.mkdir(parents=True, exist_ok=True)
+    private_files.make_directory(folder)
     path = folder / "topology.conf"
-    path.write_text(text, encoding="utf-8")
+    private_files.write(path, text)
     return path
 
 

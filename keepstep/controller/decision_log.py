@@ -10,6 +10,7 @@ from pathlib import Path
 
 from keepstep.core.actions import Log
 from keepstep.escaping import for_log
+from keepstep.system import private_files
 from keepstep.system.file_thread import FileThread
 
 FILE_NAME = "controller.log"
@@ -46,5 +47,8 @@ class DecisionLog:
         stamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(time_s))
         text = "".join(f"{stamp} {line.level}: {part}\n" for part in for_log(line.text))
         # The ledger is in the same directory, and the job already reports when that cannot be written.
-        with contextlib.suppress(OSError), self._path.open("a", encoding="utf-8") as file:
+        with (
+            contextlib.suppress(OSError),
+            open(self._path, "a", encoding="utf-8", opener=private_files.opener) as file,
+        ):
             file.write(text)

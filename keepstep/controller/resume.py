@@ -17,9 +17,10 @@ from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.state.job_config import JobConfig
 from keepstep.errors import UsageError, WireError
-from keepstep.ledger.rundir import RunDirectory, write_private
+from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import Ledger, LedgerEntry
 from keepstep.platforms.scheduler_variables import SCHEDULER_VARIABLE
+from keepstep.system import private_files
 from keepstep.wire.codec import as_json, stored_job_spec
 from keepstep.wire.messages import JobSpec
 
@@ -78,7 +79,7 @@ def save_job_file(
     """
     body = {"spec": as_json(spec), "host": host, "port": port, "ranks_beside": ranks_beside}
     body |= {"again": restart_command} if restart_command else {}
-    write_private(run_dir.job_file, json.dumps(body, indent=2) + "\n")
+    private_files.replace(run_dir.job_file, json.dumps(body, indent=2) + "\n", is_secret=True)
 
 
 def open_run(

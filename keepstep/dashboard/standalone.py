@@ -19,6 +19,7 @@ from keepstep.dashboard.address import exposure_warning, page_url
 from keepstep.dashboard.server import Dashboard
 from keepstep.escaping import for_html
 from keepstep.ledger.rundir import new_token
+from keepstep.system import private_files
 
 
 def serve(
@@ -60,5 +61,7 @@ def _has_desktop() -> bool:
 
 def _open_browser(url: str, redirect: Path) -> None:
     """Open the URL through a private file, because other users can read a browser's command line."""
-    redirect.write_text(f'<!doctype html><meta http-equiv="refresh" content="0;url={for_html(url)}">')
+    private_files.write(
+        redirect, f'<!doctype html><meta http-equiv="refresh" content="0;url={for_html(url)}">'
+    )
     threading.Thread(target=webbrowser.open, args=[redirect.as_uri()], daemon=True).start()

@@ -9,6 +9,7 @@ from keepstep.config.options import RunOptions
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import Ledger, LedgerReader
+from keepstep.system import private_files
 from keepstep.system.paths import exists, matching
 
 # What a run leaves behind, with the ledger last: an interrupted move is completed by the next launch.
@@ -55,7 +56,7 @@ def move_run_files(folder: Path, options: RunOptions) -> Path:
     """Move only Keepstep's files, because the checkpoints and the script's output may be in the same directory."""
     checkpoints = (folder if options.checkpoints is None else Path(options.checkpoints.directory)).resolve()
     target = _unused(f"{folder}/previous-")
-    target.mkdir()
+    private_files.make_directory(target, exist_ok=False)
     for pattern in _RUN_FILES:
         for path in matching(folder, pattern):
             if not checkpoints.is_relative_to(path.resolve()):

@@ -19,7 +19,8 @@ from keepstep.config.auth import Credentials
 from keepstep.config.variables import VERBOSE_VARIABLE
 from keepstep.core.failover.messages import ControllerMoved
 from keepstep.exit_codes import EXIT_INTERNAL
-from keepstep.ledger.rundir import RunDirectory, write_private
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.system import private_files
 from keepstep.system.event_loop import result_within
 
 END_TIMEOUT_S = 30.0
@@ -62,7 +63,7 @@ class ControllerHost:
     async def start(self, folder: Path) -> None:
         """Start a controller from the failover state in `folder`. Raises OSError."""
         assert self._trust.token is not None
-        await asyncio.to_thread(write_private, folder / "token", self._trust.token)
+        await asyncio.to_thread(private_files.replace, folder / "token", self._trust.token, is_secret=True)
         self._process = await self._spawn(folder)
         self._watching = asyncio.create_task(self._watch(folder))
         self._log_line(

@@ -20,6 +20,7 @@ from keepstep.controller.api.server import bind, connection_waits
 from keepstep.dashboard.address import exposure_warning, page_url
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
+from keepstep.system import private_files
 from keepstep.system.subprocesses import HelperProcess
 
 MAX_CRASHES = 3
@@ -74,7 +75,7 @@ class OnDemandDashboard:
         except UsageError:
             listener = bind(endpoint.host, 0)
         with contextlib.suppress(OSError):
-            saved.write_text(f"{listener.getsockname()[1]}\n")
+            private_files.write(saved, f"{listener.getsockname()[1]}\n")
         return listener
 
     async def _supervise(self, listener: socket.socket, token: str) -> None:

@@ -20,6 +20,7 @@ from keepstep.errors import KeepstepError, UsageError
 from keepstep.launcher.head import launch
 from keepstep.ledger.rundir import RunDirectory, is_storage_failure
 from keepstep.ledger.store import LedgerEntry, restore
+from keepstep.system import private_files
 from keepstep.system.paths import exists
 
 RETRY_S = 2.0
@@ -68,7 +69,7 @@ def _is_free(host: str, port: int) -> bool:
 
 def _options(failover_state: FailoverState, folder: Path) -> RunOptions:
     policy = folder / "policy.toml"
-    policy.write_text(failover_state.policy)
+    private_files.write(policy, failover_state.policy)
     given = {
         **failover_state.settings,
         "log_dir": str(folder),

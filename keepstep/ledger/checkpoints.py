@@ -25,6 +25,7 @@ from keepstep.checkpoint.manifest import (
     check_size,
     read_manifest,
 )
+from keepstep.system import private_files
 from keepstep.system.paths import matching
 
 _LOCK_PREFIX = ".keepstep-lock-"
@@ -209,7 +210,7 @@ def abandon(directory: Path) -> None:
     if newest := min(usable, key=lambda entry: entry.has_nan, default=None):
         layout.disown(directory / newest.name)
     for entry in reversed(entries):  # after a crash, an older one must not be taken for the newest
-        (directory / entry.name / layout.ABANDONED).touch()
+        private_files.touch(directory / entry.name / layout.ABANDONED)
         layout.sync(directory / entry.name)
 
 
@@ -239,7 +240,7 @@ class Hold:
         self._file = file
         self.is_locked = False
         while True:
-            self._descriptor = os.open(file, os.O_RDWR | os.O_CREAT, 0o666)
+            self._descriptor = private_files.opener(file, os.O_RDWR | os.O_CREAT)
             with contextlib.suppress(OSError):
                 fcntl.flock(self._descriptor, fcntl.LOCK_SH)
                 self.is_locked = True
@@ -259,7 +260,7 @@ class Hold:
 
 def hold(directory: Path, run: str) -> Hold:
     """Protect the checkpoints with `-{run}-` in their name from other jobs. Creates the directory."""
-    directory.mkdir(parents=True, exist_ok=True)
+    private_files.make_users_directory(directory)
     return Hold(directory / f"{_LOCK_PREFIX}{run}")
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.core.network.timeline import ClockHistory
+from keepstep.system import private_files
 from keepstep.system.paths import is_file
 
 FILE = Path("net/clock-history.json")
@@ -43,13 +44,8 @@ def parse_history(data: bytes) -> ClockHistory:
 def write_history(run_dir: Path, value: dict[str, Any]) -> None:
     """Atomically store the result of `ClockHistory.to_json`, as readable as the logs. Raises OSError."""
     path = run_dir / FILE
-    path.parent.mkdir(exist_ok=True)
-    draft = path.with_name(f".{path.name}")
-    try:
-        draft.write_text(json.dumps(value, separators=(",", ":")))
-        draft.rename(path)
-    finally:
-        draft.unlink(missing_ok=True)
+    private_files.make_directory(path.parent)
+    private_files.replace(path, json.dumps(value, separators=(",", ":")))
 
 
 def _term(folder: Path) -> int:

@@ -21,6 +21,7 @@ from keepstep.checkpoint import layout, signing
 from keepstep.core.directories import SECRET_VARIABLE, DirectoryTrial
 from keepstep.errors import KeepstepError
 from keepstep.ledger.rundir import refresh_names
+from keepstep.system import private_files
 from keepstep.system.paths import exists
 
 TIMEOUT_S = 20.0
@@ -52,7 +53,10 @@ async def why_run_directory_fails(directory: Path) -> str | None:
 def _try_run_directory(directory: Path) -> str | None:
     try:
         with _tried_file(directory) as file:
-            with _operation("appending to a file"), open(file, "ab", buffering=0) as stream:
+            with (
+                _operation("appending to a file"),
+                open(file, "ab", buffering=0, opener=private_files.opener) as stream,
+            ):
                 stream.write(_DATA)
                 os.fsync(stream.fileno())
                 with _operation("reading a file that is being written"):
@@ -81,7 +85,7 @@ def try_checkpoint_directory(
     try:
         with _operation("creating the directory"):
             if creates:
-                directory.mkdir(parents=True, exist_ok=True)
+                private_files.make_users_directory(directory)
         with _operation("opening the directory"):
             refresh_names(directory)
             if not exists(directory):
@@ -91,7 +95,7 @@ def try_checkpoint_directory(
             mode = _exposing_mode(file)
         if writes_mark:
             with _operation("creating a file"):
-                (directory / mark).touch()
+                private_files.touch(directory / mark)
         with _operation("listing the directory"):
             # As in a save, this node has just changed the directory, which makes NFS drop a cached listing.
             names = os.listdir(directory)
@@ -136,9 +140,9 @@ def _tried_file(directory: Path) -> Iterator[Path]:
     file = folder / "file"
     try:
         with _operation("creating a folder"):
-            folder.mkdir()
+            private_files.make_directory(folder, exist_ok=False)
         with _operation("writing a file"):
-            file.touch()
+            private_files.touch(file)
             layout.create_private(draft, _DATA)
         with _operation("renaming a file"):
             draft.replace(file)

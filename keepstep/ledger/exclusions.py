@@ -22,7 +22,7 @@ from keepstep.errors import UsageError
 from keepstep.inputs.documents import parse_json
 from keepstep.inputs.files import MissingFileError, read_text
 from keepstep.inputs.limits import MAX_EXCLUSION_BYTES, MAX_EXCLUSIONS
-from keepstep.ledger.rundir import DEFAULT_PARENT, is_storage_failure, refresh_names
+from keepstep.ledger.rundir import DEFAULT_PARENT, is_storage_failure, make_named_directory, refresh_names
 from keepstep.system.paths import exists
 
 DEFAULT_DIRECTORY = DEFAULT_PARENT / "excluded-nodes"
@@ -74,9 +74,12 @@ class ExclusionRecord:
         """Add or replace a machine's exclusion. Raises OSError."""
         fields = dataclasses.asdict(exclusion)
         del fields["node"]
-        self.directory.mkdir(parents=True, exist_ok=True)
+        make_named_directory(self.directory)
+        # The jobs of other users and an administrator may share this record, so the directory decides who reads it.
         write_atomically(
-            self.directory / f"{exclusion.node}.json", json.dumps(fields, indent=2).encode() + b"\n"
+            self.directory / f"{exclusion.node}.json",
+            json.dumps(fields, indent=2).encode() + b"\n",
+            opener=None,
         )
         self._last_read[exclusion.node] = exclusion
 

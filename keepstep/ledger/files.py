@@ -25,6 +25,7 @@ from keepstep.checkpoint.layout import sync
 from keepstep.controller.verify_ledger import GENESIS, Row
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.ledger.rundir import AccessDeniedError, refresh_names
+from keepstep.system import private_files
 
 FORMAT_VERSION = 1
 APPLICATION_ID = 0x4B505354  # "KPST": distinguishes a ledger from other SQLite files
@@ -293,7 +294,7 @@ def _copy_with(file: Path, rows: Sequence[Row], confirm_lock: Callable[[], None]
     with replacing(file, like=file) as temporary:
         if _has_journal(file):
             with contextlib.closing(_open_database(file)) as source:
-                temporary.write_bytes(source.serialize())
+                private_files.write(temporary, source.serialize())
         else:
             shutil.copyfile(file, temporary)
         with contextlib.closing(_open_private(temporary)) as db:
@@ -315,7 +316,7 @@ def replacing(path: Path, *, like: Path) -> Iterator[Path]:
     """Yield a new file with the owner and mode of `like`, and then put it durably in the place of `path`."""
     temporary = Path(f"{path}.{secrets.token_hex(4)}.tmp")
     try:
-        temporary.touch(0o644, exist_ok=False)
+        private_files.touch(temporary, exist_ok=False)
         # Some mounts have a fixed mode, and only root may give a file away.
         with contextlib.suppress(OSError):
             model = like.stat()

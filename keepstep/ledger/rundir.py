@@ -17,6 +17,7 @@ from typing import Any
 
 from keepstep.errors import UsageError
 from keepstep.inputs.storage_errnos import STORAGE_ERRNOS
+from keepstep.system import private_files
 from keepstep.system.paths import exists, is_dir, matching
 from keepstep.wire.identity import pid_scope
 from keepstep.wire.transport.tls import TlsFiles
@@ -116,12 +117,17 @@ class RunDirectory:
     def make(self) -> None:
         """Create the directory and its subdirectories. Raises UsageError if it is not writable."""
         try:
+            self.make_root()
             for part in _PARTS:
-                (self.path / part).mkdir(parents=True, exist_ok=True)
+                private_files.make_directory(self.path / part)
         except OSError as error:
             raise self.unwritable(error.strerror) from None
         if not os.access(self.path, os.W_OK | os.X_OK):
             raise self.unwritable("permission denied")
+
+    def make_root(self) -> None:
+        """Create the directory without its subdirectories. Raises OSError."""
+        make_named_directory(self.path)
 
     def unwritable(self, why: str | None) -> UsageError:
         """Return the error for a directory that cannot be created or written."""
@@ -137,10 +143,10 @@ class RunDirectory:
         *,
         named: bool = True,
     ) -> None:
-        """Write controller.json and the tokens, all readable by their owner only. Raises OSError."""
-        write_private(self.token_file, token)
+        """Write controller.json and the tokens. Raises OSError."""
+        private_files.replace(self.token_file, token, is_secret=True)
         if read_token is not None:
-            write_private(self.read_token_file, read_token)
+            private_files.replace(self.read_token_file, read_token)
         address: dict[str, Any] = {
             "url": url,
             "job": job,
@@ -150,7 +156,7 @@ class RunDirectory:
         address |= {"host": socket.gethostname(), "machine": pid_scope(), "named": named}
         if tls is not None:
             address["tls"] = {"cert": tls.cert, "key": tls.key, "ca": tls.ca}
-        write_private(self.address_file, json.dumps(address, indent=2) + "\n")
+        private_files.replace(self.address_file, json.dumps(address, indent=2) + "\n")
 
     def withdraw_address(self) -> None:
         """Remove the files written by `publish_address`, if they exist."""
@@ -182,7 +188,10 @@ class RunDirectory:
         refresh_names(self.path)
         try:
             raw: Any = json.loads(self.address_file.read_text())
-            token = (self.path / raw["token_file"]).read_text().strip()
+            try:
+                token = (self.path / raw["token_file"]).read_text().strip()
+            except PermissionError:  # the owner's team may only look
+                token = self.read_token_file.read_text().strip()
             tls = TlsFiles(**raw["tls"]) if "tls" in raw else None
             if raw.get("machine") and pid_scope():
                 elsewhere = raw["machine"] != pid_scope()
@@ -198,6 +207,15 @@ class RunDirectory:
         except (OSError, ValueError, KeyError, TypeError):
             return None
         return found if dead or elsewhere or _alive(found.pid) else None
+
+
+def make_named_directory(path: Path) -> None:
+    """Create a directory that an option can name. It is private if it has the default place. Raises OSError."""
+    if path.parent.name == DEFAULT_PARENT.name:
+        private_files.make_users_directory(path.parent)
+        private_files.make_directory(path)
+    else:
+        private_files.make_users_directory(path)
 
 
 def refresh_names(folder: Path) -> None:
@@ -286,17 +304,3 @@ def _alive(pid: int) -> bool:
     except PermissionError:
         pass  # alive, but owned by another user
     return True
-
-
-def write_private(path: Path, data: str | bytes) -> None:
-    """Write a file atomically with mode 0600, so that it is never partial or readable by others."""
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    temporary.unlink(missing_ok=True)
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    try:
-        with os.fdopen(fd, "wb") as file:
-            file.write(data.encode() if isinstance(data, str) else data)
-        temporary.rename(path)
-    except BaseException:
-        temporary.unlink(missing_ok=True)
-        raise

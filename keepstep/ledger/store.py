@@ -27,6 +27,7 @@ from keepstep.ledger import files, writer_lock
 from keepstep.ledger.files import LedgerRows
 from keepstep.ledger.rundir import AccessDeniedError, refresh_names
 from keepstep.ledger.writer_lock import LockLostError, WriterLock
+from keepstep.system import private_files
 from keepstep.system.paths import is_file
 
 MERGE_INTERVAL_S = 2.0
@@ -227,7 +228,7 @@ class Ledger:
         rows = [row for row in self._tail_rows if row[0] > merged]
         path = files.tail_of(self._file)
         with files.replacing(path, like=self._file) as temporary:
-            size_bytes = temporary.write_bytes(b"".join(files.tail_line([row]) for row in rows))
+            size_bytes = private_files.write(temporary, b"".join(files.tail_line([row]) for row in rows))
             self._lock.confirm()
         self._tail_fd = os.open(path, os.O_WRONLY)
         self._tail_bytes = size_bytes

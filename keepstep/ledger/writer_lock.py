@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.errors import UsageError
+from keepstep.system import private_files
 from keepstep.wire.identity import pid_scope
 
 RENEW_S = 2.0
@@ -77,7 +78,7 @@ class WriterLock:
     def regain(self, is_ledger_unchanged: Callable[[], bool]) -> None:
         """Take a lost lock again if it is free and nobody has appended. Raises OSError otherwise."""
         if self._read() is None and is_ledger_unchanged():
-            self._use(os.open(self._path, _CREATE, 0o666))
+            self._use(private_files.opener(self._path, _CREATE))
             self._renewals = 0
             self._write_record()
         self.confirm()
@@ -149,7 +150,7 @@ class WriterLock:
         return fd
 
     def _open(self, path: Path, flags: int) -> int:
-        fd = os.open(path, flags, 0o666)
+        fd = private_files.opener(path, flags)
         self._descriptors.callback(os.close, fd)
         return fd
 

@@ -34,6 +34,7 @@ from keepstep.ledger.incidents import read_incidents
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
 from keepstep.platforms.gpu_sharing import SHARED_GPUS_VARIABLE, describe_sharing
+from keepstep.system import private_files
 from keepstep.system.paths import is_file
 from keepstep.wire.memory.shared_memory import WorkerSegment, segment_path
 from keepstep.wire.memory.standstill import StandstillWait
@@ -171,12 +172,12 @@ class LaunchedJob:
         placement: Sequence[str] = ("--standalone",),
         console_name: str | None = None,
     ) -> None:
-        run_dir.parent.mkdir(parents=True, exist_ok=True)
+        private_files.make_users_directory(run_dir.parent)
         self.run_dir = run_dir
         self.ranks = ranks
         self.console_path = run_dir.with_name(f"{console_name or run_dir.name}.console.txt")
         self.reader = ReportReader(run_dir)
-        self._console = self.console_path.open("wb")
+        self._console = open(self.console_path, "wb", opener=private_files.opener)  # noqa: SIM115
         self._console_read = 0
         # fmt: off
         command = [

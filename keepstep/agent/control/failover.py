@@ -33,6 +33,7 @@ from keepstep.core.failover.messages import (
     RequestVoteReply,
 )
 from keepstep.errors import WireError
+from keepstep.system import private_files
 from keepstep.system.event_loop import LoopFileThread
 from keepstep.wire.codec import decode, encode, from_json
 
@@ -175,11 +176,11 @@ class RaftFollower:
 
     def _store_lines(self, lines: list[str], *, is_whole: bool) -> None:
         try:
-            self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            private_files.make_directory(self._folder)
             if is_whole:
-                _replace(self._folder / ENTRIES_FILE, "".join(lines))
+                private_files.replace(self._folder / ENTRIES_FILE, "".join(lines))
             else:
-                with (self._folder / ENTRIES_FILE).open("a") as file:
+                with open(self._folder / ENTRIES_FILE, "a", opener=private_files.opener) as file:
                     file.writelines(lines)
             self._write_error = None
         except OSError as error:
@@ -196,8 +197,8 @@ class RaftFollower:
     def _store_state(self, state: dict[str, Any]) -> None:
         if state != self._stored_state:
             self._stored_state = None  # a rename on NFS may take effect although it fails
-            self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-            _replace(self._folder / STATE, json.dumps(state))
+            private_files.make_directory(self._folder)
+            private_files.replace(self._folder / STATE, json.dumps(state))
             self._stored_state = state
 
     async def _persist_vote(self, before: FollowerState) -> bool:
@@ -245,7 +246,7 @@ class RaftFollower:
 
     def _store_move(self, message: ControllerMoved) -> None:
         with contextlib.suppress(OSError):  # for the next agent on this node
-            _replace(self._config.run_dir / MOVED_FILE, encode(message).decode())
+            private_files.replace(self._config.run_dir / MOVED_FILE, encode(message).decode())
 
     async def _vote(self, ballot: RequestVote) -> RequestVoteReply:
         if self._persisting.locked():  # the candidate asks again, and no requests pile up
@@ -359,12 +360,6 @@ def read_followers(run_dir: Path) -> tuple[str, list[str]]:
 
 
 def _write_files(folder: Path, files: Mapping[str, str]) -> None:
-    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    private_files.make_directory(folder)
     for name, text in files.items():
-        _replace(folder / name, text)
-
-
-def _replace(path: Path, text: str) -> None:
-    temporary = path.with_name(f".{path.name}.new")
-    temporary.write_text(text)
-    temporary.rename(path)
+        private_files.replace(folder / name, text)

@@ -19,6 +19,7 @@ from typing import Any
 
 from keepstep.agent.workers.log_files import tail
 from keepstep.core import retention
+from keepstep.system import private_files
 from keepstep.system.paths import is_file
 
 MAX_FILE_BYTES = 2 << 20
@@ -84,7 +85,7 @@ class Archive:
         self._max_bytes = max_bytes
         self._max_archive_bytes = max_archive_bytes
         self._bytes = 0
-        self._target: Any = io.BytesIO() if out is None else out.open("wb")
+        self._target: Any = io.BytesIO() if out is None else open(out, "wb", opener=private_files.opener)  # noqa: SIM115
         self._compressor = gzip.GzipFile(filename="", fileobj=self._target, mode="wb", compresslevel=6)
         self._tar = tarfile.open(fileobj=self._compressor, mode="w")  # noqa: SIM115 - closed by `finish`
         self.left_out: list[str] = []

@@ -46,6 +46,7 @@ from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
 from keepstep.core.actions import Announce
 from keepstep.core.events import WorkerExited
 from keepstep.ledger.report_chunks import read_chunks
+from keepstep.system import private_files
 from keepstep.wire.memory.flight_recorder import waited_ns
 
 # Stacks are requested from a worker that has been in one collective for longer than this.
@@ -365,38 +366,38 @@ class IncidentDiagnostics:
     ) -> bytes:
         folder = bundle.node_folder(self._run_dir, incident, self._node)
         shutil.rmtree(folder, ignore_errors=True)  # a repeated request replaces the earlier files
-        folder.mkdir(parents=True)
+        private_files.make_directory(folder)
         bundle.remove_old_folders(self._run_dir, self._node)
         clean = self.redactor.clean_text
         if device_text:
-            (folder / "devices.txt").write_text(clean(device_text))
+            private_files.write(folder / "devices.txt", clean(device_text))
         lines, why = host_dump.kernel_lines()
         notable = [clean(line) for line in host_dump.notable(lines, time.time() - host_dump.RECENT_S)]
-        (folder / "kernel.txt").write_text(clean("\n".join(lines) or why) + "\n")
-        (folder / "host.json").write_text(
-            json.dumps(host_dump.host(self._run_dir, Path("/dev/shm")), indent=1) + "\n"
+        private_files.write(folder / "kernel.txt", clean("\n".join(lines) or why) + "\n")
+        private_files.write(
+            folder / "host.json", json.dumps(host_dump.host(self._run_dir, Path("/dev/shm")), indent=1) + "\n"
         )
         for entry in [] if node_snapshot is None else node_snapshot.entries:
             assert node_snapshot is not None
             self._write_worker(folder / f"worker-{entry.worker}", entry, node_snapshot)
         summary = {**summary, "folder": str(folder.relative_to(self._run_dir)), "notable": notable}
-        (folder / "node.json").write_text(json.dumps(summary, indent=1) + "\n")
+        private_files.write(folder / "node.json", json.dumps(summary, indent=1) + "\n")
         return json.dumps(summary).encode()
 
     def _write_worker(self, folder: Path, entry: WorkerSnapshot, node_snapshot: NodeSnapshot) -> None:
-        folder.mkdir()
+        private_files.make_directory(folder)
         counters = {
             name: getattr(entry, name)
             for name in ("worker", "rank", "alive", "step", "phase", "phase_s", "collectives", "waited_s")
         }
         counters |= {"generation": node_snapshot.generation, "taken_s": node_snapshot.taken_s}
-        (folder / "counters.json").write_text(json.dumps(counters, indent=1) + "\n")
+        private_files.write(folder / "counters.json", json.dumps(counters, indent=1) + "\n")
         if entry.flight_recorder:
             groups = detailed_groups(entry.flight_recorder, node_snapshot.offset_s)
-            (folder / "collectives.json").write_text(json.dumps(groups, indent=1) + "\n")
+            private_files.write(folder / "collectives.json", json.dumps(groups, indent=1) + "\n")
         if entry.stacks:
-            (folder / "stacks.txt").write_text(entry.stacks)
+            private_files.write(folder / "stacks.txt", entry.stacks)
         for stream in STREAMS:
             data = tail_of_lines(log_path(self._run_dir, entry.worker, stream), LOG_TAIL_BYTES)
             if data:
-                (folder / f"{stream}.tail").write_bytes(self.redactor.clean(data))
+                private_files.write(folder / f"{stream}.tail", self.redactor.clean(data))

@@ -26,6 +26,7 @@ from keepstep.agent.workers.log_files import STREAMS, log_path, tail
 from keepstep.agent.workers.pool import WorkerProcess
 from keepstep.core import retention
 from keepstep.core.events import WorkerExited
+from keepstep.system import private_files
 from keepstep.system.event_loop import outcome_of, result_within
 from keepstep.wire.memory.shared_memory import WorkerSegment
 
@@ -153,7 +154,7 @@ class WorkerDiagnostics:
         while True:
             folder = root / f"worker-{worker}-{number}"
             try:
-                folder.mkdir(parents=True)
+                private_files.make_directory(folder, exist_ok=False)
                 self._kept.append(folder)
                 if len(self._kept) > retention.KEPT_DUMPS:
                     shutil.rmtree(self._kept.popleft(), ignore_errors=True)
@@ -163,7 +164,7 @@ class WorkerDiagnostics:
 
     def _save_logs(self, worker: int, folder: Path, collectives: bytes) -> None:
         if collectives:
-            (folder / "collectives.json").write_bytes(collectives)
+            private_files.write(folder / "collectives.json", collectives)
         for stream in STREAMS:
             path = log_path(self._run_dir, worker, stream)
             self._write(folder, {f"{stream}.tail": tail_of_lines(path, LOG_TAIL_BYTES)})
@@ -171,7 +172,7 @@ class WorkerDiagnostics:
     def _write(self, folder: Path, files: dict[str, bytes]) -> None:
         for name, data in files.items():
             if data:
-                (folder / name).write_bytes(self._redactor.clean(data))
+                private_files.write(folder / name, self._redactor.clean(data))
 
 
 def _proc_files(pid: int) -> dict[str, bytes]:

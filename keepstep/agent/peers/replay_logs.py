@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import os
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
 
 from keepstep.agent.peers.client import CALL_FAILURES, call
 from keepstep.agent.workers.membership import AnnouncedMembership
+from keepstep.system import private_files
 from keepstep.wire.messages import WHOLE, PeerFetch, PeerFetched, PeerReplayLog
 
 BACKUP_TIMEOUT_S = 5.0
@@ -121,7 +121,7 @@ class ReplayLogs:
             {"fresh_since": stored.fresh_since, "own": stored.own, "whole": stored.whole}
         ).encode()
         try:
-            with open(temporary, "wb", opener=_private) as file:
+            with open(temporary, "wb", opener=private_files.secret_opener) as file:
                 file.write(head + b"\n" + stored.data)
             temporary.rename(self._folder / f"{_FILE}{rank}")
         except OSError as error:
@@ -183,7 +183,3 @@ class ReplayLogs:
                 return False
             sent[rank] = version
         return True
-
-
-def _private(path: str, flags: int) -> int:
-    return os.open(path, flags | os.O_CLOEXEC, 0o600)

@@ -9,6 +9,7 @@ import os
 from pathlib import Path
 
 from keepstep.core import retention
+from keepstep.system import private_files
 from keepstep.system.linux import SEEK_DATA, check_result
 
 STREAMS = ("stdout", "stderr")
@@ -29,7 +30,7 @@ def log_paths(run_dir: Path, worker: int, prefix: str = "worker") -> list[Path]:
 
 def open_for_append(path: Path) -> int:
     """Open a private file so that concurrent writers cannot overwrite data."""
-    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+    return private_files.opener(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
 
 def append_whole(path: Path, data: bytes) -> int:

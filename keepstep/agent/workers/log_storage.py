@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from keepstep.agent.workers.log_files import append_whole, open_for_append, punch_hole
+from keepstep.system import private_files
 from keepstep.system.event_loop import LoopFileThread, in_background, outcome_of
 from keepstep.system.linux import SEEK_DATA
 from keepstep.system.paths import exists
@@ -134,15 +135,15 @@ class LogStorage:
                 try:
                     spool.move_to(path)
                 except FileNotFoundError:
-                    path.parent.mkdir(parents=True, exist_ok=True)
+                    private_files.make_directory(path.parent)
                     spool.move_to(path)
 
     def _open_substitute(self, path: Path, reason: str) -> int:
         if self._spool_dir is not None:
             with contextlib.suppress(OSError):
                 spool_path = self._spool_path(path)
-                self._spool_dir.mkdir(exist_ok=True)
-                spool_path.parent.mkdir(exist_ok=True)
+                self._spool_dir.mkdir(0o700, exist_ok=True)
+                private_files.make_directory(spool_path.parent)
                 if path not in self._spools:
                     self._spools[path] = _Spool(spool_path)
                 descriptor = open_for_append(spool_path)
@@ -167,7 +168,7 @@ class LogStorage:
 
 def _open_all(paths: tuple[Path, ...]) -> list[int]:
     for folder in {path.parent for path in paths}:
-        folder.mkdir(parents=True, exist_ok=True)
+        private_files.make_directory(folder)
     descriptors = []
     with contextlib.ExitStack() as on_error:
         for path in paths:

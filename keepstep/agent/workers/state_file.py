@@ -23,6 +23,7 @@ from typing import Any
 from keepstep.agent.workers import cleanup
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.errors import UsageError, WireError
+from keepstep.system import private_files
 from keepstep.wire.codec import as_json, stored_job_spec
 from keepstep.wire.messages import PROTOCOL_VERSION, JobSpec
 
@@ -107,7 +108,7 @@ class StateFile:
         temporary = self._file.with_suffix(".new")
         text = json.dumps({**self._fixed, **self._describe()})
         try:
-            with open(temporary, "w", opener=_private) as file:
+            with open(temporary, "w", opener=private_files.secret_opener) as file:
                 file.write(text)
             temporary.rename(self._file)
         except FileNotFoundError:
@@ -204,7 +205,3 @@ def _parse(file: Path, descriptor: int) -> SavedAgentState | None:
         announcements=dict(raw["announcements"]),
         peer=str(raw["peer"]),
     )
-
-
-def _private(path: str, flags: int) -> int:
-    return os.open(path, flags | os.O_CLOEXEC, 0o600)

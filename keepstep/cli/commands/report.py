@@ -7,6 +7,7 @@ from typing import Annotated, Any
 
 from keepstep.cli.declaration import Argument, CliCommand, Option, command
 from keepstep.cli.output import echo
+from keepstep.system import private_files
 
 DEFAULT_HTML_FILE = "report.html"
 
@@ -56,7 +57,10 @@ def report(
 
     file = Path(html) if html else found.path / DEFAULT_HTML_FILE
     try:
-        file.write_text(page(stats), encoding="utf-8")
+        if html:
+            file.write_text(page(stats), encoding="utf-8")
+        else:
+            private_files.replace(file, page(stats))
     except OSError as error:
         raise UsageError(f"cannot write {file}: {error.strerror or error}") from None
     echo(f"{file}: {found}")

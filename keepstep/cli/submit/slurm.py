@@ -20,6 +20,7 @@ from keepstep.cli.submit.options import Script, ScriptArgs, is_gpu_test, resolve
 from keepstep.config.explicit import explicit_settings
 from keepstep.config.settings import resolve
 from keepstep.errors import UsageError
+from keepstep.system import private_files
 from keepstep.system.paths import exists, is_dir
 
 if TYPE_CHECKING:
@@ -131,6 +132,7 @@ def _submit(submission: Submission, batch: BatchOptions) -> None:
     from keepstep.launcher.slurm.exclusions import QueuedExclusions, exclude_option, exclusions_for_queue
     from keepstep.launcher.slurm.supervisor import container_of, exclusions_directory, run_directory
     from keepstep.ledger.exclusions import ExclusionRecord
+    from keepstep.ledger.rundir import RunDirectory
     from keepstep.platforms.slurm import jobs
     from keepstep.platforms.slurm.batch_script import batch_script, job_options
 
@@ -158,9 +160,9 @@ def _submit(submission: Submission, batch: BatchOptions) -> None:
     job = jobs.submit_if_schedulable(text, options)
     run_dir = run_directory(submission, job)
     with contextlib.suppress(OSError):  # only a copy: the job is queued either way
-        (run_dir / FOLDER).mkdir(parents=True, exist_ok=True)
-        (run_dir / FOLDER / f"{job}.sbatch").touch(mode=0o600)
-        (run_dir / FOLDER / f"{job}.sbatch").write_text(text)
+        RunDirectory(run_dir).make_root()
+        private_files.make_directory(run_dir / FOLDER)
+        private_files.replace(run_dir / FOLDER / f"{job}.sbatch", text, is_secret=True)
     QueuedExclusions(run_dir, job).remember(machines)
     echo(
         f"Submitted batch job {job}",

@@ -18,8 +18,9 @@ from pathlib import Path
 from keepstep.config.addresses import Endpoint, parse_endpoint
 from keepstep.config.auth import TOKEN_VARIABLE, check_token, read_secret
 from keepstep.errors import ProtectionError, UsageError, in_short
-from keepstep.ledger.rundir import new_token, refresh_names, write_private
+from keepstep.ledger.rundir import new_token, refresh_names
 from keepstep.platforms.slurm.allocation import PORTS, SlurmStep
+from keepstep.system import private_files
 
 POLL_S, MAX_POLL_S = 0.1, 2.0
 NOTICE_AFTER_S = 15.0
@@ -50,8 +51,8 @@ def publish(files: Sequence[Path], endpoint: Endpoint) -> Invitation:
     invitation, problems = Invitation(endpoint, new_token()), []
     for file in files:
         try:
-            file.parent.mkdir(parents=True, exist_ok=True)
-            write_private(file, f"{endpoint} {invitation.token}\n")
+            private_files.make_users_directory(file.parent)
+            private_files.replace(file, f"{endpoint} {invitation.token}\n", is_secret=True)
         except OSError as error:
             problems.append(f"{file.parent} ({in_short(error)})")
             continue

@@ -18,6 +18,7 @@ from pathlib import Path
 from keepstep.config.srun.rendezvous import MAX_POLL_S, NOTICE_AFTER_S, POLL_S
 from keepstep.errors import in_short
 from keepstep.platforms.slurm.allocation import SlurmStep
+from keepstep.system import private_files
 
 WAIT_S = 60.0
 _NAME = re.compile(r"(\d+)-(\d+-\d+)-(\w+)")
@@ -55,12 +56,15 @@ def is_sweep(
 def _compare(
     folder: Path, step: SlurmStep, command: Sequence[str], tasks: int, notify: Callable[[str], None]
 ) -> bool:
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    private_files.make_users_directory(folder.parent)
+    private_files.make_directory(folder)
     if folder.lstat().st_uid != os.geteuid():
         raise PermissionError(f"{folder.name} belongs to another user")
     own = f"{step.node_index}-{step.local_task}"
     turn = str(sum(task == own for _, task, _ in _entries(folder)))
-    (folder / f"{turn}-{own}-{hashlib.sha256(ascii(tuple(command)).encode()).hexdigest()[:12]}").touch()
+    private_files.touch(
+        folder / f"{turn}-{own}-{hashlib.sha256(ascii(tuple(command)).encode()).hexdigest()[:12]}"
+    )
     started_s, pause_s, notified = time.monotonic(), POLL_S, False
     while True:
         entries = _entries(folder)
@@ -80,7 +84,7 @@ def _compare(
         pause_s = min(1.5 * pause_s, MAX_POLL_S)
     if step.is_task:  # it runs no further command
         with contextlib.suppress(OSError):
-            (folder / f"{own}.done").touch()
+            private_files.touch(folder / f"{own}.done")
             if len(list(folder.glob("*.done"))) == tasks:
                 shutil.rmtree(folder, ignore_errors=True)
     return differ

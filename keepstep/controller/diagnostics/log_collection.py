@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from keepstep.ledger.rundir import RunDirectory, write_private
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.system import private_files
 from keepstep.wire.messages import Answer
 
 AskAll = Callable[[Sequence[str], str, Mapping[str, Any], float | None], Awaitable[Sequence[Answer]]]
@@ -130,7 +131,7 @@ def _incidents_by_node(incidents: Sequence[Mapping[str, Any]]) -> dict[str, list
 
 def _store(path: Path, data: bytes) -> None:
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        write_private(path, data)
+        private_files.make_directory(path.parent)
+        private_files.replace(path, data)
     except OSError as error:
         log.info("cannot write %s: %s", path, error.strerror)

@@ -29,6 +29,7 @@ from keepstep.launcher.monitor.prober import make_prober
 from keepstep.launcher.monitor.protocol import JOB_NAME, PATH
 from keepstep.ledger.rundir import RunDirectory, new_token
 from keepstep.monitor.network.service import CollectorService
+from keepstep.system import private_files
 from keepstep.system.paths import exists
 from keepstep.wire.transport.auth import read_token
 
@@ -111,8 +112,9 @@ def _claim(run_dir: RunDirectory) -> Iterator[None]:
         try:
             if exists(run_dir.ledger) or run_dir.is_agent_only:
                 raise UsageError(f"{run_dir} is the run directory of a job: choose another --log-dir")
-            (run_dir.path / "net").mkdir(parents=True, exist_ok=True)
-            lock = stack.enter_context((run_dir.path / "net" / ".lock").open("w"))
+            run_dir.make_root()
+            private_files.make_directory(run_dir.path / "net")
+            lock = stack.enter_context(open(run_dir.path / "net" / ".lock", "w", opener=private_files.opener))
         except OSError as error:
             raise run_dir.unwritable(in_short(error)) from None
         try:

@@ -10,8 +10,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from keepstep.errors import UsageError
-from keepstep.ledger.rundir import RunDirectory, write_private
+from keepstep.ledger.rundir import RunDirectory
 from keepstep.platforms.slurm.container import SlurmContainer
+from keepstep.system import private_files
 from keepstep.system.paths import matching
 
 FOLDER = "slurm"
@@ -82,21 +83,22 @@ class SlurmAttempt:
 
     def save(self, token: str) -> None:
         """Write the attempt and its token for the nodes, and delete the tokens of earlier ones. Raises OSError."""
-        self.folder.mkdir(parents=True, exist_ok=True)
+        self.run.make_root()
+        private_files.make_directory(self.folder)
         for stale in matching(self.folder, f"{self.job}.*.token"):
             stale.unlink(missing_ok=True)
         self._file("ended").unlink(missing_ok=True)  # Slurm reuses ids eventually
-        write_private(self.token_file, token)
-        write_private(self.file, json.dumps(asdict(self), indent=2) + "\n")
+        private_files.replace(self.token_file, token, is_secret=True)
+        private_files.replace(self.file, json.dumps(asdict(self), indent=2) + "\n", is_secret=True)
 
     def mark_over(self) -> None:
         with contextlib.suppress(OSError):  # Slurm stops the nodes anyway
             self.token_file.unlink(missing_ok=True)
-            self._file("ended").touch()
+            private_files.touch(self._file("ended"))
 
     def record_requeue(self, checkpoint: str) -> None:
         """Record the checkpoint to resume from. The file is empty, to fit on a full disk. Raises OSError."""
-        self._file(f"requeued-{checkpoint}").touch()
+        private_files.touch(self._file(f"requeued-{checkpoint}"))
 
     def earlier_requeues(self) -> list[str]:
         """Return the checkpoints that earlier attempts recorded, oldest first."""

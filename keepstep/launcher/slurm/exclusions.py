@@ -20,6 +20,7 @@ from keepstep.ledger.exclusions import ExclusionRecord
 from keepstep.platforms.api import SchedulerError
 from keepstep.platforms.slurm import jobs
 from keepstep.platforms.slurm.nodes import node_states
+from keepstep.system import private_files
 
 _SUFFIX = ".excluded"
 
@@ -86,7 +87,7 @@ class QueuedExclusions:
     def remember(self, machines: Iterable[str]) -> None:
         with contextlib.suppress(OSError):  # they then stay excluded from this job, like the user's own
             if text := "".join(f"{machine}\n" for machine in sorted(machines)):
-                self._file.write_text(text)
+                private_files.write(self._file, text)
             else:
                 self._file.unlink(missing_ok=True)
 

@@ -32,6 +32,7 @@ from keepstep.monitor.source import Place
 from keepstep.monitor.sources.slurm import SlurmSource
 from keepstep.platforms.api import SchedulerError
 from keepstep.platforms.slurm import jobs
+from keepstep.system import private_files
 
 COMMAND = (sys.executable, "-m", "keepstep.launcher.slurm.node")
 IN_CONTAINER = ("submit", "slurm", "--in-container", "--")  # calls run_in_container
@@ -94,7 +95,7 @@ class _Task:
         """Pass the step's id on to replacement nodes. It did not exist when the job's variables were recorded."""
         with contextlib.suppress(OSError):
             if self._index == 0:
-                self._attempt.step_id_file.write_text(os.environ.get("SLURM_STEP_ID", "0"))
+                private_files.write(self._attempt.step_id_file, os.environ.get("SLURM_STEP_ID", "0"))
             elif self._index is None:
                 os.environ["SLURM_STEP_ID"] = self._attempt.step_id_file.read_text()
 

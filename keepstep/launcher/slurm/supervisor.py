@@ -35,7 +35,14 @@ from keepstep.launcher.slurm.processes import POLL_S, Daemon, Signals
 from keepstep.launcher.slurm.replacements import Replacements
 from keepstep.launcher.slurm.requeue import LogLine, checkpoint_to_resume, request_stop, requeue
 from keepstep.ledger.exclusions import DEFAULT_DIRECTORY
-from keepstep.ledger.rundir import DEFAULT_PARENT, Address, RunDirectory, is_storage_failure, new_token
+from keepstep.ledger.rundir import (
+    DEFAULT_PARENT,
+    Address,
+    RunDirectory,
+    is_storage_failure,
+    make_named_directory,
+    new_token,
+)
 from keepstep.ledger.store import Ledger, LedgerReader
 from keepstep.platforms.api import SchedulerError, Submission
 from keepstep.platforms.scheduler_variables import SCHEDULER_VARIABLE, of_batch_job
@@ -43,6 +50,7 @@ from keepstep.platforms.slurm import jobs
 from keepstep.platforms.slurm.allocation import node_address, node_names
 from keepstep.platforms.slurm.batch_script import BatchOptions, job_options
 from keepstep.platforms.slurm.container import SlurmContainer, srun_command
+from keepstep.system import private_files
 from keepstep.system.paths import exists
 
 STATUS_INTERVAL_S = 2.0
@@ -196,14 +204,14 @@ class _Supervisor:
             raise attempt.run.unwritable(error.strerror) from None
         if attempt.container and attempt.checkpoint_dir:
             try:
-                os.makedirs(attempt.checkpoint_dir, exist_ok=True)
+                private_files.make_users_directory(Path(attempt.checkpoint_dir))
             except OSError as error:
                 raise UsageError(
                     f"cannot create --checkpoint-dir {attempt.checkpoint_dir} on the host: {error.strerror}"
                 ) from None
         if attempt.container:  # it is mounted, so it must exist. The controller reports any problem.
             with contextlib.suppress(OSError):
-                os.makedirs(attempt.exclusions_dir, exist_ok=True)
+                make_named_directory(Path(attempt.exclusions_dir))
         for name in (TOKEN_VARIABLE, FILE_VARIABLE):
             os.environ.pop(name, None)
 

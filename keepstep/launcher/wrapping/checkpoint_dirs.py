@@ -26,6 +26,7 @@ from keepstep.inputs.secret_values import conceal
 from keepstep.launcher.wrapping.context import UNFINISHED_COMMAND
 from keepstep.ledger.checkpoint_progress import read_progress
 from keepstep.ledger.checkpoints import list_checkpoints
+from keepstep.system import private_files
 from keepstep.system.paths import matching
 
 RECORD = "command.json"
@@ -110,7 +111,7 @@ class JobCommand:
         """Make `directory` this job's. A controller may have no access, and its only job needs no record."""
         body = {**dataclasses.asdict(self), "details": sorted(self.details)}
         with contextlib.suppress(OSError):
-            directory.mkdir(parents=True, exist_ok=True)
+            private_files.make_users_directory(directory)
             layout.write_atomically(directory / RECORD, json.dumps(body).encode() + b"\n")
 
 

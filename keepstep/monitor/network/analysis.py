@@ -22,6 +22,7 @@ from keepstep.monitor.network.collector import Collector
 from keepstep.monitor.network.documents import State, encode_summary, to_json, with_header
 from keepstep.monitor.network.encoding import decode_reports, encode_lines
 from keepstep.monitor.network.paths.topology import read_topology
+from keepstep.system import private_files
 from keepstep.system.paths import exists
 from keepstep.wire.transport.framing import recv_frame, send_frame
 
@@ -54,12 +55,11 @@ class DocumentSaver:
             return
         documents, summary = self._latest
         try:
-            self._folder.mkdir(parents=True, exist_ok=True)
+            private_files.make_directory(self._folder)
             for name, body in documents.items():
-                path, temporary = self._folder / f"{name}.json", self._folder / f".{name}.json"
+                path = self._folder / f"{name}.json"
                 if summary.measured_at is not None or not exists(path):
-                    temporary.write_bytes(with_header(body, state, summary))
-                    temporary.replace(path)
+                    private_files.replace(path, with_header(body, state, summary))
             self.warnings = []
         except OSError as error:
             self.warnings = [f"cannot save the results in {self._folder}: {in_short(error)}"]

@@ -25,6 +25,7 @@ from keepstep.inputs.files import decode
 from keepstep.inputs.storage_errnos import TRANSIENT_ERRNOS
 from keepstep.monitor.gpus import cards
 from keepstep.monitor.source import NotHereError, Place, one_line
+from keepstep.system import private_files
 
 MAX_FILE_BYTES = 64 << 10
 MAX_REPORTS = 256  # per file; a poll reads no further file once it has this many
@@ -55,7 +56,7 @@ class SpoolSource:
 
     def start(self) -> None:
         try:
-            self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            private_files.make_directory(self._folder)
             os.listdir(self._folder)
         except OSError as error:
             if error.errno not in TRANSIENT_ERRNOS:
@@ -69,7 +70,7 @@ class SpoolSource:
         try:
             waiting = self._waiting()
         except FileNotFoundError:
-            self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            private_files.make_directory(self._folder)
             return
         self._stuck &= waiting
         count = 0

@@ -15,6 +15,7 @@ import psutil
 
 from keepstep.core.worker.standstill import LONG_QUIET_S
 from keepstep.platforms.gpu_sharing import torchrun_arguments
+from keepstep.system import private_files
 from keepstep.tools.local_job import END_GRACE_S, POLL_S, JobFailed, processes_with, starting
 from keepstep.tools.prove.record import RunRecord
 
@@ -53,7 +54,7 @@ def record_under_torchrun(
         *("--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"),
         *worker,
     ]
-    with console_path.open("wb") as console, starting() as unfinished:
+    with open(console_path, "wb", opener=private_files.opener) as console, starting() as unfinished:
         process = subprocess.Popen(
             torchrun,
             stdin=subprocess.DEVNULL,

@@ -19,6 +19,7 @@ from pathlib import Path
 from keepstep import clock
 from keepstep.core.actions import StartDrill
 from keepstep.core.events import DrillFinished
+from keepstep.system import private_files
 from keepstep.system.host_memory import read_host_memory
 from keepstep.system.process_start import start_ticks
 from keepstep.transparent import sandbox
@@ -213,7 +214,7 @@ def _opened_log(path: str) -> Iterator[int]:
 
     def hold_open() -> None:
         try:
-            with open(path, "wb") as log:
+            with open(path, "wb", opener=private_files.opener) as log:
                 opened.put(log.fileno())
                 is_inherited.wait()
         except OSError:

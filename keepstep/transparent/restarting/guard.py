@@ -14,10 +14,12 @@ import stat
 import subprocess
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NoReturn
 
 from keepstep.core.types import ScriptSaves
 from keepstep.patching.patches import Patches
+from keepstep.system import private_files
 from keepstep.transparent.checkpointing.recognition import LoadEvidence, is_saved_state
 from keepstep.transparent.restarting.lookups import FileListener, saved_files
 from keepstep.transparent.sandbox import checkpoints, native, paths, places
@@ -225,7 +227,7 @@ class RestartGuard(FileListener):
             self._copied_bytes += found.st_size
             if self._copied_bytes > MAX_COPIED_BYTES:
                 return False
-            os.makedirs(self._copies + os.path.dirname(path), exist_ok=True)
+            private_files.make_directory(Path(self._copies + os.path.dirname(path)))
             with files.open(path, "rb") as source, files.open(self._copies + path, "xb") as copy:
                 os.fchmod(copy.fileno(), stat.S_IMODE(found.st_mode))
                 shutil.copyfileobj(source, copy)

@@ -23,6 +23,7 @@ import torch
 
 from keepstep.core.failure_reports import SELF_TEST_FAILED
 from keepstep.inputs.storage_errnos import FULL_ERRNOS, outage_pattern
+from keepstep.system import private_files
 from keepstep.system.mounts import MountGuard
 from keepstep.system.paths import exists
 from keepstep.worker.process import torch_internals
@@ -72,13 +73,13 @@ def _result(part: SelfTestPart) -> str | None:
         failure = _why_part_fails(part)
         if not outage_pattern(*FULL_ERRNOS).search(failure or ""):
             try:
-                in_job.write_text(failure or "", encoding="utf-8")
+                private_files.write(in_job, failure or "")
             except OSError:
                 in_job.unlink(missing_ok=True)  # an empty file would count as a pass
     if failure is None:
         with contextlib.suppress(OSError):
-            passed.parent.mkdir(parents=True, exist_ok=True)
-            passed.touch()
+            private_files.make_users_directory(passed.parent)
+            private_files.touch(passed)
     return failure
 
 
@@ -100,7 +101,7 @@ def _pass_marker(part: SelfTestPart) -> Path:
 def _locked(path: Path) -> Iterator[None]:
     """Hold a lock among this node's workers. Raises TimeoutError."""
     deadline_s = time.monotonic() + 2 * TIMEOUT_S
-    with path.open("wb") as file:
+    with open(path, "wb", opener=private_files.opener) as file:
         while True:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

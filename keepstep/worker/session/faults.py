@@ -22,6 +22,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.hooks import RemovableHandle
 
 from keepstep.core.faults import GPU_ERROR, NAN_FAULT, Fault, marker_name, read_faults
+from keepstep.system import private_files
 from keepstep.system.paths import exists
 from keepstep.worker.groups.forwarding import ForwardingGroup
 from keepstep.worker.process.errors import error_classifier
@@ -140,9 +141,9 @@ class Faults:
         return self._run_dir / marker_name(number)
 
     def _claim(self, number: int) -> bool:
-        self._marker(number).parent.mkdir(parents=True, exist_ok=True)
+        private_files.make_directory(self._marker(number).parent)
         try:
-            with open(self._marker(number), "x", encoding="ascii") as marker:
+            with open(self._marker(number), "x", encoding="ascii", opener=private_files.opener) as marker:
                 marker.write(f"{time.time():.6f} worker {self._session.worker}\n")
         except FileExistsError:
             return False

@@ -19,6 +19,7 @@ from torch import Tensor
 
 from keepstep.core.retention import CUT_SUFFIX, OLDER_SUFFIX, report_file_limit_bytes
 from keepstep.errors import UsageError
+from keepstep.system import private_files
 from keepstep.system.paths import exists
 from keepstep.worker.process import output
 from keepstep.worker.process.output import print_own
@@ -107,11 +108,11 @@ class ReportWriter:
             descriptor = self._descriptor
             self._descriptor = self._rank = -1
             os.close(descriptor)  # it is closed even if this reports that an earlier write has failed
-        self._directory.mkdir(parents=True, exist_ok=True)
+        private_files.make_directory(self._directory)
         path = self._directory / f"rank-{rank}.jsonl"
         if self._world_size is not None:
             self._room_bytes = _make_room(path, report_file_limit_bytes(rank, self._world_size))
-        self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+        self._descriptor = private_files.opener(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         if not _ends_a_line(path):
             # The rank's previous worker died in mid-line, or the disk was full.
             os.write(self._descriptor, b"\n")
@@ -125,7 +126,7 @@ def _make_room(path: Path, limit_bytes: int) -> int:
         return limit_bytes - size_bytes
     older = Path(f"{path}{OLDER_SUFFIX}")
     if exists(older):
-        Path(f"{path}{CUT_SUFFIX}").touch()
+        private_files.touch(Path(f"{path}{CUT_SUFFIX}"))
     path.replace(older)
     return limit_bytes
 

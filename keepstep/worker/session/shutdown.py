@@ -18,6 +18,7 @@ from keepstep.core.events import ExceptionRaised, ScriptEnded, ScriptFailed, Usa
 from keepstep.core.launch import TRANSPARENT
 from keepstep.errors import REFUSED, ProtectionError, UsageError
 from keepstep.exit_codes import EXIT_HARDWARE, EXIT_PEER_LOST, EXIT_USAGE, EXIT_WARMUP_FAILED
+from keepstep.system import private_files
 from keepstep.wire.signals import STACKS_SIGNAL
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.status import ScriptPlace
@@ -49,7 +50,7 @@ def _register_stacks() -> TextIO | None:
     if not path:
         return None
     try:
-        file = open(path, "w", encoding="utf-8", errors="replace")  # noqa: SIM115 - it is used until the end
+        file = open(path, "w", encoding="utf-8", errors="replace", opener=private_files.opener)  # noqa: SIM115
     except OSError:  # a cleanup has just removed the directory
         return None
     faulthandler.register(STACKS_SIGNAL, file=file, all_threads=True)

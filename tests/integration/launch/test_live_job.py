@@ -21,7 +21,8 @@ import psutil
 import pytest
 
 from keepstep.cli.main import run
-from keepstep.ledger.rundir import RunDirectory, write_private
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.system import private_files
 from keepstep.wire import codec
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Hello
 from keepstep.wire.transport import framing
@@ -57,9 +58,9 @@ def assert_readable_remotely(job: FakeWorkerJob, incident: Any, capsys: pytest.C
     assert json.loads(cli("replicas", *named, "--json"))["live"]
     file = RunDirectory(job.run_dir).address_file
     before = file.read_text()
-    write_private(file, json.dumps({**json.loads(before), "machine": "another", "pid": 2**22 + 7}))
+    private_files.replace(file, json.dumps({**json.loads(before), "machine": "another", "pid": 2**22 + 7}))
     assert json.loads(cli("status", str(job.run_dir), "--json"))["live"]
-    write_private(file, before)
+    private_files.replace(file, before)
 
 
 def assert_watch_redraws(job: FakeWorkerJob) -> None:

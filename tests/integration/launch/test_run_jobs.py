@@ -22,8 +22,9 @@ import psutil
 import pytest
 
 from keepstep.cli.main import run
-from keepstep.ledger.rundir import RunDirectory, write_private
+from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
+from keepstep.system import private_files
 from tests.integration.launched import (
     FAKE,
     LONG,
@@ -55,7 +56,7 @@ def signing(folder: Path) -> tuple[str, ...]:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
     key, private = Ed25519PrivateKey.generate(), folder / "private.pem"
-    write_private(
+    private_files.replace(
         private, key.private_bytes(form.Encoding.PEM, form.PrivateFormat.PKCS8, form.NoEncryption()).decode()
     )
     (folder / "public.pem").write_bytes(

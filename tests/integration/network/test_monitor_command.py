@@ -15,7 +15,8 @@ import pytest
 from keepstep.cli.main import run
 from keepstep.client.connect import connection_to
 from keepstep.config.addresses import parse_join
-from keepstep.ledger.rundir import RunDirectory, write_private
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.system import private_files
 from keepstep.wire.transport.auth import read_token
 from tests.support.certificates import Authority
 from tests.support.waiting import wait_until
@@ -27,7 +28,7 @@ TOKEN = "t" * 32
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("TEST_PREFORK_SOCKET", "")  # a fork would have the libraries of every command
-    write_private(Path("token"), TOKEN)
+    private_files.replace(Path("token"), TOKEN)
     return tmp_path
 
 

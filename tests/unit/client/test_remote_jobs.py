@@ -36,8 +36,9 @@ from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_TEMPFAIL
 from keepstep.launcher.controller_host import moved_to
 from keepstep.launcher.restart_command import build_restart_command
-from keepstep.ledger.rundir import Address, RunDirectory, newest_run, write_private
+from keepstep.ledger.rundir import Address, RunDirectory, newest_run
 from keepstep.ledger.store import Ledger
+from keepstep.system import private_files
 from keepstep.wire.codec import encode
 from keepstep.wire.transport.auth import read_token
 from tests.support.certificates import Authority
@@ -61,7 +62,7 @@ def dead_run(tmp_path: Path) -> RunDirectory:
 
 def change(found: RunDirectory, **values: object) -> None:
     body = json.loads(found.address_file.read_text())
-    write_private(found.address_file, json.dumps({**body, **values}))
+    private_files.replace(found.address_file, json.dumps({**body, **values}))
 
 
 def test_dead_local_controller_is_reported_as_lost(
@@ -93,7 +94,7 @@ def test_restart_command_is_shown_after_a_reboot(
 
     change(dead_run, machine="the boot before/1")  # the identity of this machine before a reboot
     assert "its controller is dead, and so are its workers: restart the job" in " ".join(output().split())
-    write_private(dead_run.job_file, json.dumps({"again": "cd /w && keepstep controller t.py"}))
+    private_files.replace(dead_run.job_file, json.dumps({"again": "cd /w && keepstep controller t.py"}))
     text = output()
     assert "If this machine has rebooted since" in text and "\n  cd /w && keepstep controller t.py\n" in text
     change(dead_run, host=f"not-{socket.gethostname()}")
@@ -193,7 +194,7 @@ def test_join_selects_a_job_by_address_and_token_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    write_private(tmp_path / "t", TOKEN)
+    private_files.replace(tmp_path / "t", TOKEN)
     found = find_job(None, None, "node0:29400", "t")
     assert isinstance(found, RemoteJob)
     assert (found.address().url, found.address().token) == ("http://node0:29400", TOKEN)
@@ -217,7 +218,7 @@ def test_join_selects_a_job_by_address_and_token_file(
 def test_unreachable_controller_gives_one_line_error(
     command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    write_private(tmp_path / "t", TOKEN)
+    private_files.replace(tmp_path / "t", TOKEN)
     assert run([*command.split(), "--join", "127.0.0.1:9", "--token-file", str(tmp_path / "t")]) == 1
     output = capsys.readouterr().err
     assert "127.0.0.1:9 is not responding" in output and output.count("\n") == 1
@@ -237,8 +238,8 @@ def test_remote_changes_require_the_full_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("LOGNAME", "me")
-    write_private(tmp_path / "full", scripted.TOKEN)
-    write_private(tmp_path / "reader", read_token(scripted.TOKEN))
+    private_files.replace(tmp_path / "full", scripted.TOKEN)
+    private_files.replace(tmp_path / "reader", read_token(scripted.TOKEN))
     signal = "health report --node n --kind nhc"
 
     async def scenario(job: scripted.Job, running: asyncio.Task[int]) -> None:

@@ -12,7 +12,8 @@ import pytest
 
 from keepstep.config.auth import Credentials
 from keepstep.launcher.controller_host import ControllerHost
-from keepstep.ledger.rundir import RunDirectory, write_private
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.system import private_files
 
 
 @pytest.mark.parametrize(("folder", "ended"), [("controller-2-n", True), ("controller-2-other-n", False)])
@@ -26,7 +27,7 @@ def test_adopted_controller_stops_with_its_node(tmp_path: Path, folder: str, end
             controller.stdout.readline()  # Popen can return before /proc shows the command line
             place.publish_address("http://127.0.0.1:9", "j", "a-token-of-the-tests-only")
             address = json.loads(place.address_file.read_text())
-            write_private(place.address_file, json.dumps({**address, "pid": controller.pid}))
+            private_files.replace(place.address_file, json.dumps({**address, "pid": controller.pid}))
 
             async def scenario() -> None:
                 host = ControllerHost(

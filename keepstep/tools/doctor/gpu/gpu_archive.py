@@ -69,7 +69,6 @@ def write_archive(
 ) -> int:
     """Pack the report and the matching files of `folder`, and return how many were left out. Raises OSError."""
     deadline_s = time.monotonic() + PACKING_S
-    out.touch(mode=0o600)
     archive = Archive(MAX_TEXT_BYTES, MAX_ARCHIVE_BYTES, out)
     # Redacting the encoded text could remove the backslash before a quote.
     checks = [{key: redactor.clean_text(text) for key, text in check.items()} for check in report["checks"]]

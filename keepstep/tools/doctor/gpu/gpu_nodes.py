@@ -34,8 +34,9 @@ from keepstep.config.addresses import Endpoint
 from keepstep.config.auth import TOKEN_VARIABLE
 from keepstep.config.gpu_count import visible_gpus
 from keepstep.errors import KeepstepError, UsageError, in_short
-from keepstep.ledger.rundir import RunDirectory, new_token, write_private
+from keepstep.ledger.rundir import RunDirectory, new_token
 from keepstep.ledger.store import LedgerReader
+from keepstep.system import private_files
 from keepstep.tools.doctor.gpu.gpu_watch import ANSWER_S, GpuWatch
 from keepstep.tools.doctor.gpu.machine import COMMANDS_S, describe_machine, describe_state
 from keepstep.tools.doctor.gpu.node_results import GpuEvent, NodeReport
@@ -246,7 +247,7 @@ class GpuTestNodes:
         self._send(f"error-{self.index}", asdict(event))
 
     def _send(self, name: str, value: object) -> None:
-        write_private(self._messages / name, json.dumps(value))
+        private_files.replace(self._messages / name, json.dumps(value))
 
     def _read(self, name: str) -> Any:
         return json.loads((self._messages / name).read_text())
