@@ -27,7 +27,7 @@ from websockets.asyncio.client import ClientConnection, connect
 sys.path.append(str(Path(__file__).resolve().parents[2]))  # the repository root
 
 from benchmarks.support.simulated_readings import diagnostics, sensors
-from keepstep.agent.control.client import ping_s
+from keepstep.agent.control.client import challenge_of, ping_s
 from keepstep.agent.health import REPEAT_EVERY_REPORTS
 from keepstep.agent.watchdog.sampler import TIMINGS_EVERY_REPORTS
 from keepstep.agent.workers import limits
@@ -56,6 +56,7 @@ from keepstep.wire.messages import (
     Answer,
     Ask,
 )
+from keepstep.wire.transport.auth import AGENT, prove
 from keepstep.wire.transport.framing import MAX_FRAME_BYTES
 
 SETUP_STEPS = 2
@@ -149,7 +150,7 @@ class SimulatedAgent:
         )
         hello = AgentHello(
             version=PROTOCOL_VERSION,
-            token=fleet.token,
+            proof=prove(fleet.token, challenge_of(self._socket), AGENT),
             node=self.node,
             slots=self._slots,
             pid=1,

@@ -140,6 +140,8 @@ class Agent:
             self._hello,
             self._on_welcome,
             self._execute,
+            token=config.token,
+            redactor=self._diagnostics.redactor,
             named=config.controller_named,
             tls=config.tls,
             log_line=self._notify,
@@ -315,7 +317,7 @@ class Agent:
         self._backfill.begin(segments, spec.fill_grace_s, guarded=config.embedded)
         self._peers.world_size = self._store.world_size = spec.world_size
         self._checkpoints.begin(spec)
-        self._diagnostics.redactor.learn(spec.env)
+        self._diagnostics.redactor.learn(spec.env, spec.args)
         self._logs.spool_in(segments)
         self._console_router.open(spec, self._logs.run_dir)
         if config.embedded:
@@ -357,7 +359,6 @@ class Agent:
     def _hello(self) -> AgentHello:
         return AgentHello(
             version=PROTOCOL_VERSION,
-            token=self._config.token,
             node=self._config.node,
             slots=self._config.slots,
             pid=os.getpid(),

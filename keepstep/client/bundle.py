@@ -16,11 +16,11 @@ from typing import Any
 from urllib.parse import quote
 
 from keepstep.agent.diagnostics import bundle
-from keepstep.agent.logs.redact import Redactor
 from keepstep.client.clocks import Corrector, with_corrected_times
 from keepstep.client.job import Job, RemoteJob, RequestFailed, fetch
 from keepstep.client.views.incident import format_incident
 from keepstep.errors import UsageError
+from keepstep.inputs.redaction import Redactor
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.system.paths import is_dir
 

@@ -5,16 +5,19 @@ Permanent errors (`UsageError`) are distinguished from those worth retrying (`No
 
 from __future__ import annotations
 
+import hashlib
 import http.client
 import json
 import socket
 import ssl
 from dataclasses import dataclass
 from typing import Any
+from urllib.parse import unquote
 
 from keepstep.config.addresses import Endpoint
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.wire.transport.address import parse_address
+from keepstep.wire.transport.auth import CHALLENGE_HEADER, CHALLENGE_PATH, PROOF_SCHEME, prove, read_token
 from keepstep.wire.transport.tls import TlsFiles, failure_reason, wait_for_rejection
 
 ATTEMPT_TIMEOUT_S = 5.0
@@ -48,6 +51,27 @@ def connection_to(endpoint: Endpoint, tls: TlsFiles | None, timeout_s: float) ->
     return http.client.HTTPSConnection(endpoint.host, endpoint.port, timeout=timeout_s, context=context)
 
 
+def send_request(
+    connection: http.client.HTTPConnection, token: str, method: str, target: str, body: bytes | None = None
+) -> http.client.HTTPResponse:
+    """Make a request of the API without revealing `token`. Raises OSError or HTTPException."""
+    if method == "GET":
+        authorization = f"Bearer {read_token(token)}"
+    else:
+        answer = send_request(connection, token, "GET", CHALLENGE_PATH)
+        if answer.status == http.client.NOT_FOUND:
+            raise http.client.HTTPException("it runs an earlier release of Keepstep, whose command you need")
+        if (challenge := answer.getheader(CHALLENGE_HEADER)) is None:
+            return answer  # a rejection
+        answer.read(MAX_RESPONSE_BYTES)
+        path, _, query = target.partition("?")
+        digest = hashlib.sha256(body or b"").hexdigest()
+        proof = prove(token, challenge, method, unquote(path), query, digest)
+        authorization = f"{PROOF_SCHEME} {challenge} {digest} {proof}"
+    connection.request(method, target, body, headers={"Authorization": authorization})
+    return connection.getresponse()
+
+
 def probe_controller(endpoint: Endpoint, token: str, tls: TlsFiles | None) -> ControllerInfo:
     """Query the controller once. Raises NotReachable if a retry may succeed, and UsageError if it cannot."""
     peer = f"the controller at {endpoint}"
@@ -60,8 +84,7 @@ def probe_controller(endpoint: Endpoint, token: str, tls: TlsFiles | None) -> Co
             verifying_certificate = True
             wait_for_rejection(connection.sock)
             verifying_certificate = False
-        connection.request("GET", "/api/job", headers={"Authorization": f"Bearer {token}"})
-        answer = connection.getresponse()
+        answer = send_request(connection, token, "GET", "/api/job")
         status, text = answer.status, answer.read(MAX_RESPONSE_BYTES)
     except ssl.SSLError as error:
         raise UsageError(failure_reason(error, peer) or str(error)) from None

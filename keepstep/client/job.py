@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from keepstep.client.connect import connection_to, http_url
+from keepstep.client.connect import connection_to, http_url, send_request
 from keepstep.client.queues import REQUEUED, queue_state, why_not_started
 from keepstep.config.addresses import is_loopback, parse_join
 from keepstep.core.job.protection.replica_rules import past_replicas
@@ -139,15 +139,14 @@ def _exchange(
     """Send one request and return the HTTP status and body. Raises RequestFailed."""
     endpoint = replace(parse_join(address.url)[0], named=address.named)
     if address.host not in ("", socket.gethostname()) and is_loopback(endpoint.host):
-        # Whatever has that port on this machine must not be sent the token.
+        # Whatever has that port on this machine must not be sent even the read-only token.
         raise RequestFailed(f"the controller at {address.url} is not responding to other machines")
     try:
         connection = connection_to(endpoint, address.tls, timeout_s)
     except UsageError as error:
         raise RequestFailed(str(error)) from None
     try:
-        connection.request(method, path, body, headers={"Authorization": f"Bearer {address.token}"})
-        answer = connection.getresponse()
+        answer = send_request(connection, address.token, method, path, body)
         return answer.status, answer.read(limit)
     except (OSError, http.client.HTTPException) as error:
         raise RequestFailed(f"the controller at {address.url} is not responding: {error}") from None

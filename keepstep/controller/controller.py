@@ -10,8 +10,10 @@ import asyncio
 import collections
 import contextlib
 import logging
+import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
@@ -45,8 +47,9 @@ from keepstep.core.causes import EndCause
 from keepstep.core.detection.heartbeats import DEFAULT_TIMEOUT_S
 from keepstep.core.events import HealthSeen, PreemptionEvent
 from keepstep.core.job.requests import Request
-from keepstep.core.message import WorkerEvent
+from keepstep.core.message import AgentEvent, WorkerEvent
 from keepstep.core.policy.rules import Policy
+from keepstep.inputs.redaction import Redactor
 from keepstep.ledger import signing
 from keepstep.ledger.exclusions import ExclusionRecord
 from keepstep.ledger.incidents import IncidentIndex
@@ -54,6 +57,7 @@ from keepstep.ledger.status import live_status
 from keepstep.ledger.store import Ledger
 from keepstep.platforms.gpu_sharing import SHARED_GPUS_VARIABLE
 from keepstep.wire.messages import AgentHello, Answer, JobSpec
+from keepstep.wire.transport.auth import CONTROLLER, prove
 
 
 class Machine(Protocol):
@@ -153,6 +157,8 @@ class Controller:
     ) -> None:
         self.token = token
         self.spec = spec
+        self._redactor = Redactor(token)
+        self._redactor.learn({**os.environ, **spec.env}, spec.args)
         self.run_dir = ledger.path.parent
         self.incidents = IncidentIndex()
         self.health = HealthMonitor(
@@ -361,8 +367,11 @@ class Controller:
         leave_reason: str | None = None
         try:
             await self._events.put(agent_connection.joined_event(hello))
+            welcome = replace(
+                self._heartbeats.welcome(link), proof=prove(self.token, hello.challenge, CONTROLLER)
+            )
             leave_reason = await agent_connection.serve_connection(
-                socket, link, self._heartbeats.welcome(link), self._on_agent_event
+                socket, link, welcome, self._on_agent_event
             )
         finally:
             if link.connection == connection:  # otherwise a newer connection has replaced it
@@ -471,6 +480,8 @@ class Controller:
                 self._directories.on_joined(event.node)
         now_s = clock.running_s()
         was_stopping = self._machine.is_cut_short()
+        if not isinstance(event, AgentEvent):  # an agent redacts its own
+            event = self._redactor.clean_event(event)
         actions = self._machine.step(event, now_s)
         is_stopped = self._machine.is_cut_short() and not was_stopping
         if is_stopped and (stalled_s := self._stall_detector.unusual_stall_s()):

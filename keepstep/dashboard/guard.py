@@ -67,7 +67,7 @@ class Guard:
             return JsonResponse({"error": error}, 403)
         scheme, _, presented = headers.get("authorization", "").partition(" ")
         if scheme.lower() != "bearer" or not same_token(presented.strip(), self._token):
-            error = "the dashboard's token is missing or wrong: open the whole URL that Keepstep printed"
+            error = "the dashboard's token is missing or wrong: open the whole URL that Keepstep gave you"
             return JsonResponse({"error": error}, 401, {"WWW-Authenticate": "Bearer"})
         self._on_viewed()
         return None

@@ -15,7 +15,7 @@ from pathlib import Path
 from keepstep.client.job import Job, status_of
 from keepstep.config.addresses import Endpoint
 from keepstep.controller.api.server import bind
-from keepstep.dashboard.address import exposure_warning, page_url
+from keepstep.dashboard.address import announcement, exposure_warning, page_url
 from keepstep.dashboard.server import Dashboard
 from keepstep.escaping import for_html
 from keepstep.ledger.rundir import new_token
@@ -43,7 +43,7 @@ def serve(
         dashboard.start()
         if warning := exposure_warning(listener):
             warn(f"warning: {warning}")
-        show(f"dashboard: {url}")
+        show(announcement(url, scratch / "dashboard.url"))
         show("Press Ctrl-C to stop it. The job is not affected.")
         if browser and _has_desktop():
             _open_browser(url, scratch / "open.html")

@@ -17,7 +17,7 @@ from dataclasses import replace
 from keepstep.agent.workers.log_storage import LogStorage
 from keepstep.config.addresses import Endpoint
 from keepstep.controller.api.server import bind, connection_waits
-from keepstep.dashboard.address import exposure_warning, page_url
+from keepstep.dashboard.address import announcement, exposure_warning, page_url
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.system import private_files
@@ -38,23 +38,28 @@ class OnDemandDashboard:
         self._process: HelperProcess | None = None
 
     async def start(self, endpoint: Endpoint, token: str) -> None:
-        """Listen and log the URL. The controller's address must be in the run directory already."""
+        """Listen and announce the URL. The controller's address must be in the run directory already."""
         try:
             self._listener = await asyncio.to_thread(self._listen, endpoint)
         except UsageError as error:
             self._log_line(f"no dashboard: {error} (--dashboard)", "warning")
             return
-        self._log_line(f"dashboard: {page_url(self._listener, token)}", "info")
+        url, url_file = page_url(self._listener, token), self._run_dir.path / "dashboard.url"
+        try:
+            self._log_line(await asyncio.to_thread(announcement, url, url_file), "info")
+        except OSError as error:
+            self._log_line(f"cannot write {url_file} ({error.strerror}): use `keepstep dashboard`", "warning")
         if warning := exposure_warning(self._listener):
             self._log_line(warning, "warning")
         self._task = asyncio.create_task(self._supervise(self._listener, token), name="dashboard")
 
     async def close(self) -> None:
         """Stop listening. If a page is open, give it a moment to show how the job ended."""
-        if self._task is None or self._listener is None:
+        if self._listener is None:
             return
-        self._task.cancel()
-        await asyncio.wait({self._task})
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait({self._task})
         self._listener.close()
         if (process := self._process) is None:
             return

@@ -140,7 +140,7 @@ def _tried_file(directory: Path) -> Iterator[Path]:
     file = folder / "file"
     try:
         with _operation("creating a folder"):
-            private_files.make_directory(folder, exist_ok=False)
+            folder.mkdir(0o700)  # fails if the directory is missing
         with _operation("writing a file"):
             private_files.touch(file)
             layout.create_private(draft, _DATA)

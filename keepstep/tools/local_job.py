@@ -16,7 +16,6 @@ import subprocess
 import sys
 import threading
 import time
-import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,6 +24,7 @@ from typing import Any
 
 import psutil
 
+from keepstep.client.job import MAX_RESPONSE_BYTES, RequestFailed, fetch
 from keepstep.client.step_reports import ReportReader, StepReport
 from keepstep.config.gpu_count import sharing_variables
 from keepstep.core.text import counted
@@ -254,14 +254,10 @@ class LaunchedJob:
         address = RunDirectory(self.run_dir).address()
         if address is None:
             return None
-        request = urllib.request.Request(
-            address.url + path, headers={"Authorization": f"Bearer {address.token}"}
-        )
         try:
-            with urllib.request.urlopen(request, timeout=REQUEST_TIMEOUT_S) as answer:
-                value: dict[str, Any] = json.load(answer)
-                return value
-        except (OSError, ValueError):  # not up yet, or ending
+            value: dict[str, Any] = json.loads(fetch(address, path, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT_S))
+            return value
+        except (RequestFailed, ValueError):  # not up yet, or ending
             return None
 
     def wait_until(

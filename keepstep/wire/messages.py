@@ -14,7 +14,7 @@ from keepstep.core.message import message
 from keepstep.core.timeouts import Workload
 from keepstep.core.worker.settings import WorkerSettings
 
-PROTOCOL_VERSION = 25
+PROTOCOL_VERSION = 26
 WHOLE = "whole"  # requests a replay log that includes the first steps; see Fetch
 NEWEST = "newest"  # requests a rank's newest state record, whatever its lineage; see Fetch
 
@@ -294,10 +294,11 @@ class AgentHello:
         job: The job that it has joined, when reconnecting.
         instance: Identifies the agent's process. Unlike `pid`, it is unique across machines.
         control_address: Its address on the controller's network, if it advertises one on another network.
+        proof: Its answer to the controller's challenge, which shows that it has the token.
+        challenge: Its own challenge, which the controller answers in `AgentWelcome`.
     """
 
     version: int
-    token: str
     node: str
     slots: int
     pid: int
@@ -313,6 +314,8 @@ class AgentHello:
     job: str = ""
     instance: str = ""
     control_address: str = ""
+    proof: str = ""
+    challenge: str = ""
 
 
 @message("JobSpec")
@@ -356,6 +359,7 @@ class AgentWelcome:
     """The controller's reply to AgentHello, sent again with longer intervals as the cluster grows.
 
     `heartbeat_s` is the heartbeat interval and `progress_s` the minimum interval between progress reports.
+    In the first welcome, `proof` answers the agent's challenge.
     """
 
     job: str
@@ -363,6 +367,7 @@ class AgentWelcome:
     spec: JobSpec
     heartbeat_s: float = 0.25
     progress_s: float = 0.2
+    proof: str = ""
 
 
 @message("AnnounceChange")

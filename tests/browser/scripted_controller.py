@@ -10,8 +10,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
+from keepstep.wire.transport.auth import CHALLENGE_HEADER, CHALLENGE_PATH
 from tests.browser.dashboard import dashboard_command
 from tests.support import net_documents
+from tests.support.proofs import CHALLENGE, is_proven
 from tests.unit.dashboard.runs import running_status
 
 TOKEN = "the-write-token-of-the-browser-tests"
@@ -105,16 +107,18 @@ class _Handler(BaseHTTPRequestHandler):
     server: _Server
 
     def do_GET(self) -> None:
-        if self.server.controller.available:
+        if self.path == CHALLENGE_PATH:
+            self._answer(200, {})
+        elif self.server.controller.available:
             document = self.server.controller.document(self.path)
             self._answer(404 if document is None else 200, document or {"error": "no such route"})
 
     def do_POST(self) -> None:
-        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        if self.headers["Authorization"] != f"Bearer {TOKEN}":
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        if not is_proven(self, body, TOKEN):
             self._answer(401, {"error": "wrong token"})
         else:
-            self.server.controller.posts.append((self.path, body))
+            self.server.controller.posts.append((self.path, json.loads(body)))
             self._answer(202, {"accepted": True})
 
     def _answer(self, status: int, document: Any) -> None:
@@ -122,6 +126,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_response(status)
         self.send_header("Content-Type", "text/plain")
         self.send_header("Content-Length", str(len(data)))
+        self.send_header(CHALLENGE_HEADER, CHALLENGE)
         self.end_headers()
         self.wfile.write(data)
 

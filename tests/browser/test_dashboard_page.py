@@ -174,6 +174,18 @@ def test_page_needs_its_token_and_other_sites_cannot_use_it(chromium: Chromium, 
         assert controller.posts == []
 
 
+def test_page_does_not_send_the_job_token_over_plain_http(chromium: Chromium, tmp_path: Path) -> None:
+    controller = ScriptedController(NAMES, per_node=1)
+    with controller.watched(tmp_path) as url:
+        page = Dashboard(chromium, url)
+        page.wait_for(".nodes", "node0")
+        chromium.evaluate("void Object.defineProperty(window, 'isSecureContext', {value: false})")
+        page.click("button.drain")
+        page.confirm(TOKEN)
+        page.wait_for("#confirm-error", "SSH tunnel")
+        assert controller.posts == []
+
+
 @pytest.mark.parametrize(("outcome", "alarms"), [("stopped", 0), ("requeued", 0), ("failed", 2)])
 def test_only_a_failed_job_looks_like_one(
     chromium: Chromium, tmp_path: Path, outcome: str, alarms: int

@@ -8,12 +8,14 @@ import json
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 90.0
-_URL = re.compile(r"dashboard: http://(\S+)/#token=(\S+)\n")
+_URL = re.compile(r"http://(\S+)/#token=(\S+)\n")
+_ANNOUNCEMENT = re.compile(r"dashboard: (?:its URL is in (.+)|(http://.+))\n")
 
 
 @dataclass(frozen=True)
@@ -25,9 +27,12 @@ class Viewer:
 
     @classmethod
     def of(cls, output: Callable[[], str]) -> Viewer:
-        """Wait for a URL in a command's output, and use the last one."""
-        found = wait_until(lambda: _URL.findall(output()), DEADLINE_S, "a dashboard URL", details=output)
-        return cls(*found[-1])
+        """Wait for a URL, or the name of its file, in a command's output, and use the last one."""
+        found = wait_until(
+            lambda: _ANNOUNCEMENT.findall(output()), DEADLINE_S, "a dashboard URL", details=output
+        )
+        file, url = found[-1]
+        return cls(*_URL.findall(Path(file).read_text() if file else f"{url}\n")[0])
 
     def send(
         self, path: str, headers: Mapping[str, str] | None = None, body: Any = None

@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import urllib.request
+from pathlib import Path
 
 import pytest
 
@@ -180,7 +181,7 @@ def test_packaged_data_files_are_found(installed: Installation) -> None:
 def test_dashboard_serves_every_asset_and_the_figures(installed: Installation) -> None:
     with installed.start("keepstep dashboard job --no-browser", stdout=subprocess.PIPE) as server:
         assert server.stdout is not None
-        base, token = server.stdout.readline().split()[-1].split("#token=")
+        base, token = Path(server.stdout.readline().split()[-1]).read_text().strip().split("#token=")
         for asset in (ROOT / "keepstep" / "dashboard" / "static").iterdir():
             assert fetch(f"{base}static/{asset.name}", token) == asset.read_bytes()
         assert json.loads(fetch(f"{base}api/figures", token))["charts"]

@@ -14,6 +14,7 @@ import random
 import sys
 import termios
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from websockets import connect
@@ -23,9 +24,11 @@ from keepstep import clock
 from keepstep.agent.control.outbox import Outbox
 from keepstep.core.events import Event, WorkerSuspected
 from keepstep.errors import ProtectionError, WireError
+from keepstep.inputs.redaction import Redactor
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import AgentHello, AgentWelcome, Answer
 from keepstep.wire.times import to_relative_time
+from keepstep.wire.transport.auth import AGENT, CHALLENGE_HEADER, CONTROLLER, new_challenge, prove, same_token
 from keepstep.wire.transport.framing import MAX_FRAME_BYTES
 from keepstep.wire.transport.tls import TlsFiles, failure_reason
 
@@ -69,11 +72,15 @@ class ControllerConnection:
         on_welcome: Callable[[AgentWelcome], None],
         on_action: Callable[[Any], Awaitable[None]],
         *,
+        token: str,
+        redactor: Redactor,
         named: bool = True,
         tls: TlsFiles | None = None,
         log_line: Callable[[str, str], None] | None = None,
         has_job: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._token = token
+        self._redactor = redactor
         self._tls = tls
         self._notify = log_line or (lambda text, level: None)
         self._last_error = ""
@@ -99,11 +106,11 @@ class ControllerConnection:
         self._last_pong_s = 0.0  # time of the controller's last pong
 
     def send(self, event: Event | Answer) -> None:
-        """Queue an event or RPC reply. It is sent immediately if the controller is connected."""
+        """Redact and queue an event or RPC reply. It is sent immediately if the controller is connected."""
         if isinstance(event, WorkerSuspected) and self.lost_since_s is not None:
             return  # it could be stale on arrival, and a lasting suspicion is reported again
         self._idle.clear()
-        self._outbox.put(event)
+        self._outbox.put(self._redactor.clean_event(event))
 
     @property
     def unsent_exits(self) -> set[int]:
@@ -253,8 +260,9 @@ class ControllerConnection:
             self._last_error = problem
 
     async def _handshake(self, socket: ClientConnection) -> AgentWelcome:
+        proof = prove(self._token, challenge_of(socket), AGENT)
+        hello = replace(self._hello(), proof=proof, challenge=new_challenge())
         try:
-            hello = self._hello()
             self._node = hello.node
             await socket.send(encode(hello))
             welcome = _decoded(await asyncio.wait_for(socket.recv(), CONNECT_TIMEOUT_S))
@@ -270,6 +278,11 @@ class ControllerConnection:
             raise
         if not isinstance(welcome, AgentWelcome):
             raise WireError(f"the controller replied to AgentHello with {type(welcome).__name__}")
+        # Whoever takes the port of a dead controller could otherwise make this node run any command.
+        if not same_token(welcome.proof, prove(self._token, hello.challenge, CONTROLLER)):
+            problem = f"the server at {self._url} is not this job's controller: it does not have the token"
+            self._log_once(problem)
+            raise InvalidHandshake(problem)
         return welcome
 
     async def _heartbeat_loop(self, socket: ClientConnection) -> None:
@@ -320,6 +333,12 @@ def connect_directly(url: str, **options: Any) -> connect:
     if "proxy" in inspect.signature(connect).parameters:
         options["proxy"] = None
     return connect(url, **options)
+
+
+def challenge_of(socket: ClientConnection) -> str:
+    """Return the server's challenge. A server of an earlier release has none, and rejects the hello."""
+    assert socket.response is not None
+    return "".join(socket.response.headers.get_all(CHALLENGE_HEADER))
 
 
 def _descriptor(transport: asyncio.BaseTransport) -> int:

@@ -35,7 +35,6 @@ from keepstep.agent.diagnostics.worker_dump import (
 )
 from keepstep.agent.logs.index import LogIndexer
 from keepstep.agent.logs.reader import query_from, read_batch
-from keepstep.agent.logs.redact import Redactor
 from keepstep.agent.logs.tails import last_lines
 from keepstep.agent.rpc import RpcHandlers
 from keepstep.agent.workers.counters import phase_name
@@ -45,6 +44,7 @@ from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
 from keepstep.core.actions import Announce
 from keepstep.core.events import WorkerExited
+from keepstep.inputs.redaction import Redactor
 from keepstep.ledger.report_chunks import read_chunks
 from keepstep.system import private_files
 from keepstep.wire.memory.flight_recorder import waited_ns

@@ -19,13 +19,13 @@ from typing import Any
 
 from keepstep.agent.diagnostics import host_dump, stacks
 from keepstep.agent.diagnostics.flight_recorder import FlightRecorders, detailed_groups, monotonic_offset_s
-from keepstep.agent.logs.redact import Redactor
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.counters import phase_name
 from keepstep.agent.workers.log_files import STREAMS, log_path, tail
 from keepstep.agent.workers.pool import WorkerProcess
 from keepstep.core import retention
 from keepstep.core.events import WorkerExited
+from keepstep.inputs.redaction import Redactor
 from keepstep.system import private_files
 from keepstep.system.event_loop import outcome_of, result_within
 from keepstep.wire.memory.shared_memory import WorkerSegment

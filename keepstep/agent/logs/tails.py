@@ -13,8 +13,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from keepstep.agent.logs.reader import LoggedRole, LogLine, Query, read_batch, read_roles, workers_with_logs
-from keepstep.agent.logs.redact import Redactor
 from keepstep.agent.workers.log_files import STREAMS, log_path
+from keepstep.inputs.redaction import Redactor
 
 MAX_WORKERS = 32  # the most recent ones
 MAX_LINES = 200  # per stream

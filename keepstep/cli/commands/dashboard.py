@@ -22,7 +22,7 @@ def dashboard(
 ) -> None:  # fmt: skip
     """Open the live dashboard of a running or finished job.
 
-    Prints a URL and serves it until interrupted. The URL gives read-only access.
+    Serves a read-only URL until interrupted. Outside a terminal, prints a file that has the URL.
     """
     from keepstep.client.report_files import check_node_dirs
     from keepstep.config import parsers

@@ -22,7 +22,7 @@ from keepstep.errors import WireError
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import PROTOCOL_VERSION, AgentHello, AgentWelcome, Answer
 from keepstep.wire.times import to_local_time
-from keepstep.wire.transport.auth import read_token, same_token
+from keepstep.wire.transport.auth import AGENT, CHALLENGE_HEADER, new_challenge, proven_access
 
 log = logging.getLogger("keepstep.controller")
 
@@ -179,9 +179,16 @@ class AgentLink:
 Deliver = Callable[[AgentLink, Any], Awaitable[None]]
 
 
+async def accept_with_challenge(socket: WebSocket) -> str:
+    """Accept a connection, and return the challenge that its first message must answer."""
+    challenge = new_challenge()
+    await socket.accept(headers=[(CHALLENGE_HEADER.encode(), challenge.encode())])
+    return challenge
+
+
 async def authenticate(socket: WebSocket, token: str) -> AgentHello | None:
     """Accept a connection and authenticate its hello. On failure, close it with the reason and return None."""
-    await socket.accept()
+    challenge = await accept_with_challenge(socket)
     try:
         hello = decode(await asyncio.wait_for(_receive(socket), HELLO_TIMEOUT_S))
         if not isinstance(hello, AgentHello):
@@ -191,12 +198,13 @@ async def authenticate(socket: WebSocket, token: str) -> AgentHello | None:
         return None
     except WebSocketDisconnect:
         return None
-    if same_token(hello.token, read_token(token)):
+    access = proven_access(hello.proof, token, challenge, AGENT)
+    if access == "read":
         await close_with_reason(
             socket, CLOSED_READ_ONLY, "this token is read-only: an agent needs the job's full token"
         )
         return None
-    if not same_token(hello.token, token):
+    if access is None:
         await close_with_reason(socket, CLOSED_WRONG_TOKEN, "the token does not match this job's")
         return None
     if hello.version != PROTOCOL_VERSION:

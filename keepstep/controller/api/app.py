@@ -13,7 +13,6 @@ from starlette.responses import Response
 from starlette.routing import Route, WebSocketRoute
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from keepstep.controller.agents.connection import same_token
 from keepstep.controller.api import (
     backfill,
     diagnostics,
@@ -25,16 +24,27 @@ from keepstep.controller.api import (
     signals,
 )
 from keepstep.controller.api.asgi import admit
-from keepstep.controller.api.bodies import JsonResponse, parse_json, read_body
+from keepstep.controller.api.bodies import PROVEN_DIGEST, JsonResponse, parse_json, read_body
 from keepstep.controller.api.changes import ChangeQueue
 from keepstep.controller.metrics import CONTENT_TYPE
 from keepstep.core.causes import STOP_CAUSES, EndCause
 from keepstep.core.events.lifecycle import API_STOP
 from keepstep.escaping import has_controls
-from keepstep.wire.transport.auth import read_token
+from keepstep.wire.transport.auth import (
+    CHALLENGE_HEADER,
+    CHALLENGE_PATH,
+    PROOF_SCHEME,
+    Access,
+    new_challenge,
+    proven_access,
+    read_token,
+    same_token,
+)
 
 if TYPE_CHECKING:
     from keepstep.controller.controller import Controller
+
+MAX_OPEN_CHALLENGES = 4096
 
 
 def build_app(
@@ -138,14 +148,16 @@ async def error_response(request: Request, error: Exception) -> Response:
 class RequireToken:
     """Middleware that returns 401 without a valid token, and 403 for a write with the read-only token.
 
-    Agents authenticate in their first WebSocket message instead.
+    It also issues the challenges for proofs. Agents authenticate in their first WebSocket message instead.
     """
 
     def __init__(self, app: ASGIApp, token: str, open_metrics: bool) -> None:
         self._app = app
         self._open_metrics = open_metrics
         self._token = token
-        self._read_token = read_token(token)
+        # A client cannot tell which token it has, so it derives a read-only one from either.
+        self._read_tokens = (read_token(token), read_token(read_token(token)))
+        self._challenges: dict[str, None] = {}  # unanswered, oldest first
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http":
@@ -153,20 +165,22 @@ class RequireToken:
                 await rejection(scope, receive, send)
                 return
             await admit(scope)
+            if scope["path"] == CHALLENGE_PATH:
+                await JsonResponse({}, headers={CHALLENGE_HEADER: self._issue_challenge()})(
+                    scope, receive, send
+                )
+                return
         await self._app(scope, receive, send)
 
     def _reject(self, request: Request) -> Response | None:
         # Older versions of Starlette let the Host header change `request.url.path`.
         if self._open_metrics and request.scope["path"] == "/metrics" and _is_loopback_client(request):
             return None
-        scheme, _, presented = request.headers.get("authorization", "").partition(" ")
-        # Always compare both, to avoid a timing side channel.
-        full = same_token(presented.strip(), self._token)
-        reader = same_token(presented.strip(), self._read_token)
-        if scheme.lower() != "bearer" or not (full or reader):
+        access = self._access(request)
+        if access is None:
             headers = {"WWW-Authenticate": "Bearer"}
             return JsonResponse({"error": "this job's token is missing or wrong"}, 401, headers)
-        if not full and request.method not in ("GET", "HEAD"):
+        if access == "read" and request.method not in ("GET", "HEAD"):
             return JsonResponse(
                 {
                     "error": "this token is read-only: changes need the job's full token (the file `token`, "
@@ -174,6 +188,31 @@ class RequireToken:
                 },
                 403,
             )
+        return None
+
+    def _issue_challenge(self) -> str:
+        if len(self._challenges) >= MAX_OPEN_CHALLENGES:
+            del self._challenges[next(iter(self._challenges))]
+        challenge = new_challenge()
+        self._challenges[challenge] = None
+        return challenge
+
+    def _access(self, request: Request) -> Access | None:
+        match request.headers.get("authorization", "").split():
+            case [scheme, token] if scheme.lower() == "bearer":
+                if same_token(token, self._token):
+                    return "full"
+                return "read" if any(same_token(token, known) for known in self._read_tokens) else None
+            case [scheme, challenge, digest, proof] if (
+                scheme == PROOF_SCHEME and challenge in self._challenges
+            ):
+                del self._challenges[challenge]
+                scope = request.scope
+                scope[PROVEN_DIGEST] = digest
+                query = scope["query_string"].decode("latin-1")
+                return proven_access(
+                    proof, self._token, challenge, request.method, scope["path"], query, digest
+                )
         return None
 
 

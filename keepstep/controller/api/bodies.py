@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from typing import Any
 
@@ -10,6 +11,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 
 MAX_BODY_BYTES = 64 << 10
+PROVEN_DIGEST = "keepstep.body_sha256"  # key in the ASGI scope of a request that came with a proof
 
 
 def to_json(content: Any) -> bytes:
@@ -25,12 +27,14 @@ class JsonResponse(JSONResponse):
 
 
 async def read_body(request: Request) -> bytes:
-    """Read the request body. Raises HTTPException 413 if it is too large."""
+    """Read the request body. Raises HTTPException 413 if it is too large, and 401 if its proof is for another."""
     data = bytearray()
     async for chunk in request.stream():
         data += chunk
         if len(data) > MAX_BODY_BYTES:
             raise HTTPException(413, "the request is too large")
+    if request.scope.get(PROVEN_DIGEST) not in (None, hashlib.sha256(data).hexdigest()):
+        raise HTTPException(401, "the request was changed on its way")
     return bytes(data)
 
 

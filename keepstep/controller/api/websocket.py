@@ -85,6 +85,8 @@ class ServerWebSocket:
         if not self._stream.is_open or self._protocol.state in (State.CLOSING, State.CLOSED):
             raise StreamClosedError
         if message["type"] == "websocket.accept":
+            for name, value in message.get("headers", ()):
+                self._acceptance.headers[name.decode()] = value.decode()
             self._protocol.send_response(self._acceptance)
             self._stream.set_timer(PING_S, self._ping)
         elif message.get("text") is not None:

@@ -41,7 +41,9 @@ function get(name, timeoutMs) {
   return request(name, { timeoutMs });
 }
 
-export function post(name, body, writeToken) {
+export async function post(name, body, writeToken) {
+  // A page is secure on loopback and with HTTPS. Any other would send the job's token in clear text.
+  if (!isSecureContext) throw new RequestError(403, "the token is not sent over plain HTTP: use an SSH tunnel or HTTPS");
   const headers = { "Content-Type": "application/json", "X-Keepstep-Write-Token": writeToken };
   return request(name, { method: "POST", body: JSON.stringify(body), headers, timeoutMs: POST_TIMEOUT_MS });
 }

@@ -10,10 +10,10 @@ from collections.abc import Callable
 
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from keepstep.controller.agents.connection import ON_AUTHENTICATED
+from keepstep.controller.agents.connection import ON_AUTHENTICATED, accept_with_challenge
 from keepstep.errors import KeepstepError, WireError
 from keepstep.launcher.monitor.protocol import CLOSE_LEAVING, VERSION, MonitorHello, pack, unpack
-from keepstep.wire.transport.auth import read_token, same_token
+from keepstep.wire.transport.auth import MONITORED_HOST, proven_access
 
 HELLO_TIMEOUT_S = 10.0
 LIVENESS_TIMEOUT_S = 10.0
@@ -96,11 +96,11 @@ class Enrolment:
     async def serve(self, socket: WebSocket) -> None:
         """Serve one WebSocket until it closes."""
         with contextlib.suppress(*_DISCONNECTED):
-            await socket.accept()
+            challenge = await accept_with_challenge(socket)
             try:
                 message = await asyncio.wait_for(socket.receive(), HELLO_TIMEOUT_S)
                 hello = MonitorHello.decode(message.get("text") or "")
-                await self._admit(hello)
+                await self._admit(hello, challenge)
             except WireError as error:
                 await socket.send_text(str(error))
             except TimeoutError:
@@ -110,11 +110,12 @@ class Enrolment:
                 await self._serve_host(hello.host, _Connection(socket, hello.session))
             await socket.close()
 
-    async def _admit(self, hello: MonitorHello) -> None:
+    async def _admit(self, hello: MonitorHello, challenge: str) -> None:
         """Raise WireError with the reason if the host may not join."""
-        if not same_token(hello.token, self._token):
-            if same_token(hello.token, read_token(self._token)):
-                raise WireError("this token is read-only: joining needs the full token")
+        access = proven_access(hello.proof, self._token, challenge, MONITORED_HOST)
+        if access == "read":
+            raise WireError("this token is read-only: joining needs the full token")
+        if access is None:
             raise WireError("wrong token: check that every host uses the same token file")
         if hello.version != VERSION:
             raise WireError(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from websockets.exceptions import ConnectionClosed, WebSocketException
 
-from keepstep.agent.control.client import connect_directly
+from keepstep.agent.control.client import challenge_of, connect_directly
 from keepstep.client.connect import NotReachable, probe_controller
 from keepstep.config.addresses import Endpoint
 from keepstep.config.monitor import ProberOptions
@@ -26,6 +26,7 @@ from keepstep.launcher.monitor.protocol import (
     unpack,
 )
 from keepstep.monitor.network.probing.process import ProberProcess
+from keepstep.wire.transport.auth import MONITORED_HOST, prove
 
 if TYPE_CHECKING:
     from websockets.asyncio.client import ClientConnection
@@ -46,15 +47,14 @@ class MonitoredHost:
     def __init__(self, options: ProberOptions, collector: Endpoint, log_line: LogLine) -> None:
         assert options.trust.token is not None
         self._options, self._collector, self._log_line = options, collector, log_line
-        self._hello = MonitorHello(
-            token=options.trust.token, host=options.host, session=secrets.token_hex(16)
-        )
+        self._token = options.trust.token
+        self._session = secrets.token_hex(16)
         self._backoff_s = FIRST_BACKOFF_S
         self._last_problem = ""
 
     async def run(self) -> None:
         address = await self._first_contact()
-        prober = make_prober(self._options, address, self._hello.token, self._log_line)
+        prober = make_prober(self._options, address, self._token, self._log_line)
         try:
             while True:
                 try:
@@ -73,7 +73,7 @@ class MonitoredHost:
         while True:
             try:
                 info = await asyncio.to_thread(
-                    probe_controller, self._collector, self._hello.token, self._options.trust.tls
+                    probe_controller, self._collector, self._token, self._options.trust.tls
                 )
             except NotReachable as error:
                 await self._back_off(str(error))
@@ -113,7 +113,8 @@ class MonitoredHost:
         raise ConnectionResetError("it closed the connection")
 
     async def _enrol(self, socket: ClientConnection) -> None:
-        await socket.send(self._hello.encode())
+        proof = prove(self._token, challenge_of(socket), MONITORED_HOST)
+        await socket.send(MonitorHello(proof=proof, host=self._options.host, session=self._session).encode())
         async with asyncio.timeout(ADMISSION_TIMEOUT_S):
             # A first plan may overtake the admission. The collector sends another in the next window.
             while not isinstance(rejection := await socket.recv(), str):
@@ -121,7 +122,7 @@ class MonitoredHost:
         if rejection:
             raise UsageError(f"the collector at {self._collector} rejected this host: {rejection}")
         self._backoff_s, self._last_problem = FIRST_BACKOFF_S, ""
-        self._log_line(f"joined the collector at {self._collector} as {self._hello.host}", "info")
+        self._log_line(f"joined the collector at {self._collector} as {self._options.host}", "info")
 
 
 async def _answer(request: object, prober: ProberProcess) -> bytes:

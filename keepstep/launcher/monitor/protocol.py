@@ -1,6 +1,6 @@
 """The messages on the WebSocket between a host and the standalone collector.
 
-The host sends a hello, and the collector answers with an empty text or the reason for rejecting it. After
+The host sends a hello with its proof of the token, and the collector answers with an empty text or the reason for rejecting it. After
 that, the collector sends numbered requests. One with an empty payload only checks that the host is there.
 """
 
@@ -15,7 +15,7 @@ from keepstep.errors import WireError
 
 PATH = "/prober"
 JOB_NAME = "fleet monitor"  # the answer to /api/job; no job can have a space in its name
-VERSION = 1
+VERSION = 2
 MAX_MESSAGE_BYTES = 1 << 20
 CLOSE_LEAVING = 4000  # the close code of a host that stops on purpose
 _HEADER = struct.Struct(">Q?")
@@ -25,7 +25,7 @@ _HEADER = struct.Struct(">Q?")
 class MonitorHello:
     """`session` is random for each process. It tells a reconnection from a second host with the same name."""
 
-    token: str
+    proof: str
     host: str
     session: str
     version: int = VERSION
@@ -38,10 +38,10 @@ class MonitorHello:
         """Raises WireError."""
         try:
             fields = json.loads(text)
-            token, host, session, version = (fields[key] for key in ("token", "host", "session", "version"))
-            if not all(isinstance(one, str) for one in (token, host, session)) or type(version) is not int:
+            proof, host, session, version = (fields[key] for key in ("proof", "host", "session", "version"))
+            if not all(isinstance(one, str) for one in (proof, host, session)) or type(version) is not int:
                 raise TypeError
-            return cls(token=token, host=node_name(host), session=session, version=version)
+            return cls(proof=proof, host=node_name(host), session=session, version=version)
         except (ValueError, TypeError, KeyError, RecursionError):
             raise WireError("the first message is not a valid hello") from None
 

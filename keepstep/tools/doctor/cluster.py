@@ -9,7 +9,13 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from keepstep.client.connect import NotReachable, check_agent_reachable, connection_to, probe_controller
+from keepstep.client.connect import (
+    NotReachable,
+    check_agent_reachable,
+    connection_to,
+    probe_controller,
+    send_request,
+)
 from keepstep.config.addresses import Endpoint
 from keepstep.core.text import counted, size
 from keepstep.errors import UsageError
@@ -56,8 +62,7 @@ class ControllerChecks:
     def _request(self, method: str, path: str) -> Any:
         connection = connection_to(self._endpoint, self._tls, TIMEOUT_S)
         try:
-            connection.request(method, path, headers={"Authorization": f"Bearer {self._token}"})
-            answer = connection.getresponse()
+            answer = send_request(connection, self._token, method, path)
             value = json.loads(answer.read(16 << 20))
         finally:
             connection.close()
@@ -74,8 +79,7 @@ class ControllerChecks:
         try:
             for _ in range(CLOCK_TRIES):
                 before_ns = time.time_ns()
-                connection.request("GET", "/api/clock", headers={"Authorization": f"Bearer {self._token}"})
-                answer = connection.getresponse()
+                answer = send_request(connection, self._token, "GET", "/api/clock")
                 value = json.loads(answer.read(1 << 16))
                 after_ns = time.time_ns()
                 if (after_ns - before_ns) / 2e9 < best_s:

@@ -1,10 +1,26 @@
-"""Job tokens: their comparison, and the read-only and dashboard tokens derived from the full-access one."""
+"""Job tokens: their comparison, the tokens derived from the full one, and proofs of having it.
+
+The full token is never sent. HTTP clients read with a derived token. For all else, the server issues a challenge,
+which it accepts once, and the client answers with a proof. `handshake.py` does the same for other listeners.
+"""
 
 from __future__ import annotations
 
 import base64
 import hashlib
 import hmac
+import json
+import secrets
+from typing import Literal
+
+CHALLENGE_HEADER = (
+    "Keepstep-Challenge"  # in the answer to a WebSocket's upgrade, or to a GET of CHALLENGE_PATH
+)
+CHALLENGE_PATH = "/api/challenge"
+PROOF_SCHEME = "Keepstep"  # Authorization: Keepstep CHALLENGE BODY_SHA256 PROOF
+AGENT, CONTROLLER, MONITORED_HOST = "agent", "controller", "monitored host"  # who gives a proof
+
+Access = Literal["full", "read"]
 
 
 def same_token(presented: str, expected: str) -> bool:
@@ -18,8 +34,25 @@ def read_token(token: str) -> str:
 
 
 def view_token(token: str, job: str) -> str:
-    """Derive the token of one job's dashboard. It is printed in logs, so the controller does not accept it."""
+    """Derive the token of one job's dashboard. It is part of a URL, so the controller does not accept it."""
     return _derived_token(token, b"keepstep: dashboard of " + job.encode(errors="replace"))
+
+
+def new_challenge() -> str:
+    """Return a random text that no recorded proof fits."""
+    return secrets.token_urlsafe(24)
+
+
+def prove(token: str, challenge: str, *subject: str) -> str:
+    """Return the proof of having `token`. It is valid only for this challenge and subject."""
+    return _derived_token(token, b"keepstep: proof of " + json.dumps([challenge, *subject]).encode())
+
+
+def proven_access(proof: str, token: str, challenge: str, *subject: str) -> Access | None:
+    """Return whether `proof` was made with the full `token` or with its read-only one, or None if with neither."""
+    if same_token(proof, prove(token, challenge, *subject)):
+        return "full"
+    return "read" if same_token(proof, prove(read_token(token), challenge, *subject)) else None
 
 
 def _derived_token(token: str, purpose: bytes) -> str:

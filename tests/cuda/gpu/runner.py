@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from keepstep.agent.logs.redact import Redactor
+from keepstep.inputs.redaction import Redactor
 from keepstep.platforms.gpu_sharing import LIMITS
 from keepstep.tools.doctor.gpu.gpu_archive import write_archive
 from keepstep.tools.local_job import processes_with

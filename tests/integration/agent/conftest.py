@@ -23,6 +23,7 @@ from keepstep.core.types import Generation
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import AgentHello, AgentWelcome, JobSpec
 from keepstep.wire.times import to_local_time
+from tests.support.proofs import add_challenge, has_token, welcome_proof
 from tests.support.waiting import wait_until_async
 
 HERE = Path(__file__).parent
@@ -66,7 +67,9 @@ class Node:
     # ---- the controller ----
 
     async def listen(self, port: int = 0) -> None:
-        self._server = await serve(self._serve, "127.0.0.1", port, compression=None, max_size=None)
+        self._server = await serve(
+            self._serve, "127.0.0.1", port, compression=None, max_size=None, process_response=add_challenge
+        )
         self.url = f"ws://127.0.0.1:{self._server.sockets[0].getsockname()[1]}/agent"
 
     async def stop_controller(self) -> int:
@@ -85,11 +88,16 @@ class Node:
             self.rejected += 1
             await socket.close(*self.rejection_reason)
             return
-        if hello.token != self.token:
+        if not has_token(hello, self.token):
             await socket.close(4401, "the token does not match this job's")
             return
         self.hellos.append(hello)
-        welcome = AgentWelcome(job=self.job, world_size=self._spec.world_size, spec=self._spec)
+        welcome = AgentWelcome(
+            job=self.job,
+            world_size=self._spec.world_size,
+            spec=self._spec,
+            proof=welcome_proof(hello, self.token),
+        )
         await socket.send(encode(welcome))
         self._connections[hello.node] = socket
         self._connected.set()

@@ -26,6 +26,7 @@ from keepstep.core.types import Generation
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.wire.messages import AgentHello, AgentWelcome, JobSpec, Stop
+from tests.support.proofs import add_challenge, has_token, welcome_proof
 from tests.support.waiting import wait_until_async
 
 HERE = Path(__file__).parent
@@ -63,14 +64,23 @@ class Nodes:
         )
 
     async def listen(self) -> None:
-        self._server = await serve(self._serve, "127.0.0.1", 0, compression=None, max_size=None)
+        self._server = await serve(
+            self._serve, "127.0.0.1", 0, compression=None, max_size=None, process_response=add_challenge
+        )
         self._url = f"ws://127.0.0.1:{self._server.sockets[0].getsockname()[1]}/agent"
 
     async def _serve(self, socket: ServerConnection) -> None:
         hello = decode(await socket.recv())
-        assert isinstance(hello, AgentHello) and hello.token == self.token
+        assert isinstance(hello, AgentHello) and has_token(hello, self.token)
         await socket.send(
-            encode(AgentWelcome(job=self.job, world_size=self._spec.world_size, spec=self._spec))
+            encode(
+                AgentWelcome(
+                    job=self.job,
+                    world_size=self._spec.world_size,
+                    spec=self._spec,
+                    proof=welcome_proof(hello, self.token),
+                )
+            )
         )
         async with self._changed:
             self.hellos[hello.node], self._connections[hello.node] = hello, socket

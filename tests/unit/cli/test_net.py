@@ -17,6 +17,7 @@ from keepstep.dashboard.network import network_panels
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.monitor.network.collector import Collector
 from keepstep.monitor.network.documents import to_json, with_header
+from keepstep.wire.transport.auth import read_token
 from tests.support.net_documents import documents, finding, link, save
 from tests.support.net_reports import SimulatedFleet, SimulatedRails
 
@@ -49,7 +50,7 @@ def served(tmp_path: Path) -> Iterator[dict[str, Any]]:
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             document = by_name.get(self.path.removeprefix("/api/net/"))
-            known = self.headers["Authorization"] == f"Bearer {TOKEN}"
+            known = self.headers["Authorization"] == f"Bearer {read_token(TOKEN)}"
             self.send_response(401 if not known else 404 if document is None else 200)
             self.end_headers()
             self.wfile.write(json.dumps(document if known else None).encode())

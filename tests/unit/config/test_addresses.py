@@ -19,7 +19,8 @@ from keepstep.config.addresses import Endpoint, node_name, own_address, parse_en
 from keepstep.controller.api.server import bind
 from keepstep.core.events import StopRequested
 from keepstep.errors import UsageError
-from tests.unit.controller.scripted import END, HELLO, Job, ScriptedMachine, run_scenario
+from keepstep.inputs.redaction import Redactor
+from tests.unit.controller.scripted import END, HELLO, TOKEN, Job, ScriptedMachine, run_scenario
 
 
 @pytest.mark.parametrize(
@@ -152,7 +153,12 @@ def test_agent_connects_when_first_address_of_name_is_unresponsive(
         port = int(job.server.url.rpartition(":")[2])
         welcomed = asyncio.Event()
         connection = ControllerConnection(
-            f"ws://several:{port}/agent", lambda: HELLO, lambda welcome: welcomed.set(), AsyncMock()
+            f"ws://several:{port}/agent",
+            lambda: HELLO,
+            lambda welcome: welcomed.set(),
+            AsyncMock(),
+            token=TOKEN,
+            redactor=Redactor(),
         )
         with black_hole("127.0.0.9", port):
             speaking = asyncio.create_task(connection.run())

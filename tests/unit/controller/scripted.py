@@ -19,8 +19,9 @@ from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.ledger.store import Ledger
-from keepstep.wire.codec import decode, encode
+from keepstep.wire.codec import decode
 from keepstep.wire.messages import PROTOCOL_VERSION, AgentHello, AgentWelcome, JobSpec
+from tests.support.proofs import send_hello
 
 TOKEN = "the-token-of-this-job"
 SPEC = JobSpec(job="j", script="s.py", args=("a",), world_size=2)
@@ -93,14 +94,14 @@ class Job:
         return await asyncio.to_thread(ask)
 
 
-HELLO = AgentHello(version=PROTOCOL_VERSION, token=TOKEN, node="n", slots=3, pid=1, advertise="127.0.0.1")
+HELLO = AgentHello(version=PROTOCOL_VERSION, node="n", slots=3, pid=1, advertise="127.0.0.1")
 END = (act.EndJob(exit_code=5, reason="over"),)
 
 
 @contextlib.asynccontextmanager
 async def agent(job: Job, hello: AgentHello = HELLO) -> AsyncIterator[ClientConnection]:
     async with connect(job.websocket_url, proxy=None) as socket:
-        await socket.send(encode(hello))
+        await send_hello(socket, hello, TOKEN)
         assert isinstance(decode(await socket.recv(decode=False)), AgentWelcome)
         yield socket
 

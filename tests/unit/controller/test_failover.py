@@ -68,7 +68,6 @@ class Job:
         for number, name in enumerate(self.nodes, 1):
             hello = AgentHello(
                 version=0,
-                token="",
                 node=name,
                 slots=1,
                 pid=os.getpid(),
@@ -150,7 +149,7 @@ def test_commit_blocks_until_a_follower_returns(job: Job, monkeypatch: pytest.Mo
             assert not done and job.logs[-1] == "cannot commit decisions until a or b responds"
             job.away = {"a", "c"}
             job.replicator.on_agent_joined(
-                AgentHello(version=0, token="", node="b", slots=1, pid=-1, advertise="", peer="10.0.0.2:1"),
+                AgentHello(version=0, node="b", slots=1, pid=-1, advertise="", peer="10.0.0.2:1"),
                 {},
             )
             await committing
@@ -174,7 +173,7 @@ def test_restarted_follower_votes_again_without_a_new_entry(job, monkeypatch, aw
             saved = (replace(old.promise, seats=()), old.hashes) if keeps_ledger else ()
             new = job.nodes["a"] = Follower("a", *saved)
             job.replicator.on_agent_joined(
-                AgentHello(version=0, token="", node="a", slots=1, pid=-1, advertise="", peer="10.0.0.1:1"),
+                AgentHello(version=0, node="a", slots=1, pid=-1, advertise="", peer="10.0.0.1:1"),
                 {},
             )
             await wait_until_async(lambda: new.is_voter)
@@ -327,7 +326,7 @@ def test_ending_job_does_not_wait_for_commits(job: Job) -> None:
 
 
 def test_agent_on_the_controllers_machine_is_not_a_candidate(job: Job) -> None:
-    hello = AgentHello(version=0, token="", node="here", slots=1, pid=-1, advertise="", peer="[fe80::1]:7")
+    hello = AgentHello(version=0, node="here", slots=1, pid=-1, advertise="", peer="[fe80::1]:7")
     job.replicator.on_agent_joined(hello, {"server": ("fe80::1", 1)})
     assert "here" not in job.replicator._nodes
 

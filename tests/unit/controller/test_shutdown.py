@@ -18,10 +18,12 @@ from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.wire.codec import encode
 from keepstep.wire.messages import Stop
+from tests.support.proofs import send_hello
 from tests.support.waiting import wait_until_async
 from tests.unit.controller.scripted import (
     END,
     HELLO,
+    TOKEN,
     Job,
     ScriptedMachine,
     agent,
@@ -89,7 +91,7 @@ def test_agent_being_admitted_when_the_job_ends_is_rejected(tmp_path: Path) -> N
 
         job.controller._admission.admit = admit  # type: ignore[method-assign]
         async with connect(job.websocket_url, proxy=None) as socket:
-            await socket.send(encode(HELLO))
+            await send_hello(socket, HELLO, TOKEN)
             await asyncio.wait_for(socket.wait_closed(), 5)
             assert (socket.close_code, socket.close_reason) == CLOSE_JOB_ENDED
 

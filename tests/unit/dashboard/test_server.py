@@ -15,7 +15,7 @@ import pytest
 from keepstep.cli.main import run
 from keepstep.config import parsers
 from keepstep.dashboard import standalone
-from keepstep.dashboard.address import exposure_warning, page_url
+from keepstep.dashboard.address import announcement, exposure_warning, page_url
 from keepstep.dashboard.server import DOCUMENTS, Dashboard
 from keepstep.wire.transport.auth import read_token, view_token
 from tests.support import net_documents
@@ -138,6 +138,17 @@ def test_listener_beyond_loopback_gets_a_warning() -> None:
     with socket.socket() as unbound, socket.create_server(("127.0.0.1", 0)) as private:
         assert exposure_warning(private) is None
         assert "unencrypted" in (exposure_warning(unbound) or "")  # its address is 0.0.0.0
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_only_a_terminal_gets_the_url(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_terminal: bool
+) -> None:
+    monkeypatch.setattr("os.isatty", lambda descriptor: is_terminal)
+    line = announcement("http://127.0.0.1:1/#token=secret", tmp_path / "url")
+    assert ("secret" in line) == is_terminal
+    assert Viewer.of(lambda: f"{line}\n") == Viewer("127.0.0.1:1", "secret")
+    assert (tmp_path / "url").stat().st_mode & 0o777 == 0o600
 
 
 def test_browser_command_line_has_no_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,18 +10,21 @@ from starlette.applications import Starlette
 from starlette.routing import WebSocketRoute
 from websockets.asyncio.client import connect
 
+from keepstep.agent.control.client import challenge_of
 from keepstep.controller.api.server import Server, bind
 from keepstep.errors import KeepstepError
 from keepstep.launcher.monitor import enrolment as enrolment_module
 from keepstep.launcher.monitor.enrolment import Enrolment
 from keepstep.launcher.monitor.protocol import PATH, MonitorHello, pack, unpack
-from keepstep.wire.transport.auth import read_token
+from keepstep.wire.transport.auth import MONITORED_HOST, prove, read_token
 
 TOKEN = "t" * 32
 
 
-def hello(**changes):
-    return MonitorHello(**{"token": TOKEN, "host": "b", "session": "1", **changes}).encode()
+def hello(token=TOKEN, **changes):
+    """Return a function that makes the hello for a challenge."""
+    fields = {"host": "b", "session": "1", **changes}
+    return lambda challenge: MonitorHello(proof=prove(token, challenge, MONITORED_HOST), **fields).encode()
 
 
 def run(scenario):
@@ -37,7 +40,7 @@ def run(scenario):
             async def join(message):
                 url = server.url.replace("http", "ws") + PATH
                 socket = await stack.enter_async_context(connect(url, proxy=None))
-                await socket.send(message)
+                await socket.send(message(challenge_of(socket)) if callable(message) else message)
                 return socket, await socket.recv()
 
             await scenario(enrolment, join)

@@ -56,7 +56,7 @@ def fuzz(share: float) -> settings:
 
 SEEDS: list[Any] = [
     Announce(generation=Generation(number=3, ranks=(4, 5), donors={7: 1}), reason="r", peers={"a": "b:1"}),
-    AgentHello(version=2, token="t", node="n", slots=2, pid=3, advertise="127.0.0.1", exited={3: -9}),
+    AgentHello(version=2, proof="t", node="n", slots=2, pid=3, advertise="127.0.0.1", exited={3: -9}),
     Hello(version=2, token="t", worker=1, pid=2, role="control"),
     StoreRequest(request=1, op="set", keys=("g1/a",), value=b"\x00\xff"),
     WorkerExited(worker=1, status=-9, first_evidence_s=1.5),

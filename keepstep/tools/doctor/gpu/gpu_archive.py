@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.agent.diagnostics.bundle import Archive
-from keepstep.agent.logs.redact import Redactor
 from keepstep.errors import UsageError
 from keepstep.inputs.files import read_bytes
 from keepstep.inputs.limits import MAX_PEM_BYTES
+from keepstep.inputs.redaction import Redactor
 from keepstep.inputs.secret_values import is_secret_name
 from keepstep.system.paths import is_file
 from keepstep.wire.transport.auth import read_token

@@ -28,12 +28,12 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from keepstep.agent.logs.redact import Redactor
 from keepstep.agent.workers.cleanup import remove_stale
 from keepstep.config.addresses import Endpoint
 from keepstep.config.auth import TOKEN_VARIABLE
 from keepstep.config.gpu_count import visible_gpus
 from keepstep.errors import KeepstepError, UsageError, in_short
+from keepstep.inputs.redaction import Redactor
 from keepstep.ledger.rundir import RunDirectory, new_token
 from keepstep.ledger.store import LedgerReader
 from keepstep.system import private_files

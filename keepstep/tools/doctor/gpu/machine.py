@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from keepstep import __version__
-from keepstep.agent.logs.redact import Redactor
+from keepstep.inputs.redaction import Redactor
 from keepstep.system.cgroups import own_cgroups
 
 COMMANDS_S = 20.0

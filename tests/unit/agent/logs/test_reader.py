@@ -11,10 +11,10 @@ import pytest
 from keepstep.agent.logs import index, reader
 from keepstep.agent.logs.index import LogIndexer
 from keepstep.agent.logs.reader import LogLine, Query, read_batch
-from keepstep.agent.logs.redact import Redactor
 from keepstep.agent.logs.tails import last_lines
 from keepstep.agent.workers.log_storage import LogStorage
 from keepstep.core.types import Generation
+from keepstep.inputs.redaction import Redactor
 from tests.support.disks import tiny_disk
 
 

@@ -22,6 +22,7 @@ from keepstep.ledger.rundir import RunDirectory
 from keepstep.wire.codec import encode
 from keepstep.wire.messages import AgentHello
 from keepstep.wire.transport.auth import read_token
+from tests.support.proofs import send_hello
 from tests.support.waiting import wait_until_async
 from tests.unit.controller.scripted import END, HELLO, TOKEN, Job, ScriptedMachine, agent, run_scenario
 
@@ -35,10 +36,10 @@ def machine() -> ScriptedMachine:
     return ScriptedMachine({evt.StopRequested: END, evt.AgentJoined: BEGIN})
 
 
-async def rejection(job: Job, hello: AgentHello) -> tuple[int, str]:
+async def rejection(job: Job, hello: AgentHello, token: str = TOKEN) -> tuple[int, str]:
     """Return the close code and reason with which this hello is rejected."""
     async with connect(job.websocket_url, proxy=None) as sock:
-        await sock.send(encode(hello))
+        await send_hello(sock, hello, token)
         with pytest.raises(ConnectionClosed) as closed:
             await sock.recv(decode=False)
         assert closed.value.rcvd is not None
@@ -85,7 +86,9 @@ def listener() -> Iterator[socket.socket]:
 )
 def test_invalid_hello_is_rejected(tmp_path: Path, changed: dict[str, Any], expected: str) -> None:
     async def scenario(job: Job) -> None:
-        code, reason = await rejection(job, replace(HELLO, **changed))
+        fields = dict(changed)
+        token = fields.pop("token", TOKEN)
+        code, reason = await rejection(job, replace(HELLO, **fields), token)
         assert 4400 <= code < 4500 and expected in reason
 
     events = run_with_stop(tmp_path, scenario).machine.received

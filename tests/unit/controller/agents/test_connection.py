@@ -20,6 +20,7 @@ from keepstep.core import events as evt
 from keepstep.core.types import Generation
 from keepstep.wire.codec import encode
 from keepstep.wire.messages import AgentHello, Stop
+from tests.support.proofs import send_hello
 from tests.support.waiting import wait_until_async
 from tests.unit.controller.scripted import (
     END,
@@ -206,22 +207,24 @@ def test_agent_is_only_disconnected_when_its_queue_overflows(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("first", "code", "expected"),
     [
-        (encode(AgentHello(**{**_fields(HELLO), "token": "guess"})), 4401, "token"),
-        (encode(AgentHello(**{**_fields(HELLO), "token": ""})), 4401, "token"),
-        (encode(AgentHello(**{**_fields(HELLO), "version": 99})), 4400, "protocol 99"),
+        ((HELLO, "guess"), 4401, "token"),
+        ((HELLO, ""), 4401, "token"),
+        (encode(HELLO), 4401, "token"),
+        (encode(AgentHello(**{**_fields(HELLO), "proof": TOKEN})), 4401, "token"),
+        ((AgentHello(**{**_fields(HELLO), "version": 99}), TOKEN), 4400, "protocol 99"),
         (encode(evt.WorkerIdle(worker=1, readiness="warm")), 4400, "expected AgentHello"),
         (b"\x80\x04}.", 4400, "JSON"),
         (b"", 4400, "JSON"),
     ],
 )
 def test_invalid_first_message_is_rejected_with_the_reason(
-    tmp_path: Path, first: bytes, code: int, expected: str
+    tmp_path: Path, first: bytes | tuple[AgentHello, str], code: int, expected: str
 ) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
 
     async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with connect(job.websocket_url, proxy=None) as socket:
-            await socket.send(first)
+            await (socket.send(first) if isinstance(first, bytes) else send_hello(socket, *first))
             with pytest.raises(ConnectionClosed) as closed:
                 await receive(socket)
         assert closed.value.rcvd is not None and closed.value.rcvd.code == code

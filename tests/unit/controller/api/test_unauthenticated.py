@@ -21,8 +21,9 @@ from keepstep.controller.api.stream import MAX_UNAUTHENTICATED_BYTES
 from keepstep.core import events as evt
 from keepstep.wire.codec import encode
 from tests.support.certificates import Authority
+from tests.support.proofs import send_hello
 from tests.support.waiting import wait_until_async
-from tests.unit.controller.scripted import END, HELLO, Job, ScriptedMachine, agent, run_scenario
+from tests.unit.controller.scripted import END, HELLO, TOKEN, Job, ScriptedMachine, agent, run_scenario
 
 
 def run_with_stop(folder: Path, scenario: Callable[[Job], Awaitable[None]]) -> Job:
@@ -141,7 +142,7 @@ def test_request_deadline_after_a_tls_disconnect_raises_nothing(
         server.start()
         url = server.url.replace("http", "ws", 1) + "/agent"
         async with connect(url, proxy=None, ssl=files.client()) as socket:
-            await socket.send(encode(HELLO))
+            await send_hello(socket, HELLO, TOKEN)
             await socket.recv()
         await asyncio.sleep(1.2)
         await server.stop()
