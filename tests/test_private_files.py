@@ -31,17 +31,7 @@ EXEMPT = {
         transparent/startup/drill_main.py worker/process/priority.py
     """,
 }
-CREATING = {
-    "mkdir",
-    "makedirs",
-    "mkfifo",
-    "touch",
-    "write_text",
-    "write_bytes",
-    "copyfile",
-    "copy2",
-    "copytree",
-}
+CREATING = re.compile(r"mkdir|makedirs|mkfifo|touch|write_text|write_bytes|copyfile|copy2|copytree")
 WRITING_MODE = re.compile(r"[wax][bt+]*(:\w+)?")
 PRIVATE_MODES = (0o600, 0o700)
 
@@ -61,7 +51,7 @@ def creates_unguarded(call: ast.Call) -> bool:
         return "O_CREAT" in ast.unparse(call) or len(values) > 2
     if name == "open":
         return any(isinstance(value, str) and WRITING_MODE.fullmatch(value) for value in constants)
-    return name in CREATING or text in ("shutil.copy", "shutil.move", "logging.FileHandler")
+    return bool(CREATING.fullmatch(name)) or text in ("shutil.copy", "shutil.move", "logging.FileHandler")
 
 
 @pytest.mark.parametrize(

@@ -319,7 +319,7 @@ class Agent:
         self._checkpoints.begin(spec)
         self._diagnostics.redactor.learn(spec.env, spec.args)
         self._logs.spool_in(segments)
-        self._console_router.open(spec, self._logs.run_dir)
+        self._console_router.open(spec, self._logs.run_dir, self._diagnostics.redactor)
         if config.embedded:
             self._guarding = self._tasks.spawn(asyncio.to_thread(self._dirs.guard), wanted=True)
 

@@ -55,7 +55,7 @@ class Redactor:
     """Replaces known secrets and secret-like patterns in text."""
 
     def __init__(self, *secrets: str) -> None:
-        self._secrets: set[bytes] = set()
+        self._secrets: tuple[bytes, ...] = ()  # longest first, because one secret may contain another
         self._add(secrets)
 
     def learn(self, environment: Mapping[str, str], arguments: Sequence[str] = ()) -> None:
@@ -70,13 +70,17 @@ class Redactor:
 
     def clean(self, data: bytes) -> bytes:
         """Return `data` with secrets redacted."""
-        data = _PRIVATE_KEY.sub(rb"\g<head>" + REDACTED, data)
-        for secret in sorted(self._secrets, key=len, reverse=True):  # one secret may contain another
-            data = data.replace(secret, REDACTED)
+        data = self.clean_known(_PRIVATE_KEY.sub(rb"\g<head>" + REDACTED, data))
         for secret in self._secrets:
             data = _without_starts(data, secret)
         for pattern in (_URL, _BEARER, _NAMED, _KNOWN_FORM):
             data = pattern.sub(rb"\g<head>" + REDACTED, data)
+        return data
+
+    def clean_known(self, data: bytes) -> bytes:
+        """Redact only whole known secrets. That is fast, and leaves a line such as `pad_token=<|pad|>` alone."""
+        for secret in self._secrets:
+            data = data.replace(secret, REDACTED)
         return data
 
     def clean_text(self, text: str) -> str:
@@ -107,9 +111,7 @@ class Redactor:
         found = {value.encode("utf-8", "surrogateescape") for value in values}
         found = {value for value in found if len(value) >= MIN_SECRET_BYTES}
         in_urls = {quote_from_bytes(value, safe="").encode() for value in found}
-        self._secrets = (
-            self._secrets | found | in_urls
-        )  # a new set, because other threads iterate over the old one
+        self._secrets = tuple(sorted({*self._secrets, *found, *in_urls}, key=len, reverse=True))
 
 
 def _is_secret(name: str, value: str) -> bool:

@@ -362,4 +362,4 @@ def read_followers(run_dir: Path) -> tuple[str, list[str]]:
 def _write_files(folder: Path, files: Mapping[str, str]) -> None:
     private_files.make_directory(folder)
     for name, text in files.items():
-        private_files.replace(folder / name, text)
+        private_files.replace(folder / name, text, is_secret=True)  # the job's arguments and settings

@@ -23,6 +23,7 @@ from keepstep.core.actions import Announce
 from keepstep.core.launch import CHANGE_PREFIX, WARM_UP_BEGAN, WARM_UP_ENDED
 from keepstep.errors import REFUSED, UsageError
 from keepstep.escaping import for_script_output
+from keepstep.inputs.redaction import Redactor
 from keepstep.system.event_loop import LoopFileThread
 from keepstep.wire.messages import JobSpec
 
@@ -197,8 +198,16 @@ class WorkerConsole:
     malformed.
     """
 
-    def __init__(self, sink: Callable[[ConsoleLine], None], run_dir: Path, tee: str, redirects: str) -> None:
+    def __init__(
+        self,
+        sink: Callable[[ConsoleLine], None],
+        run_dir: Path,
+        tee: str,
+        redirects: str,
+        redactor: Redactor | None = None,
+    ) -> None:
         self._sink = sink
+        self._redactor = redactor or Redactor()
         self._run_dir = run_dir
         self._tee = parse_streams(tee, "--tee")
         self._redirects = parse_streams(redirects, "--redirects")
@@ -329,6 +338,10 @@ class WorkerConsole:
     def _emit(self, followed: _Followed, stream: str, line: bytes) -> None:
         if line.startswith(_REFUSED):
             return
+        if (
+            stream == "stderr"
+        ):  # an error may quote a secret by accident, whereas stdout is the script's product
+            line = self._redactor.clean_known(line)
         prefix = f"worker {followed.worker}"
         if followed.rank is not None:
             prefix = f"rank {followed.rank} | {prefix} | gen {followed.generation}"
@@ -364,10 +377,10 @@ class ConsoleRouter:
         self._announcements = announcements
         self._console: WorkerConsole | None = None
 
-    def open(self, spec: JobSpec, run_dir: Path) -> None:
+    def open(self, spec: JobSpec, run_dir: Path, redactor: Redactor) -> None:
         """Create the console if configured. Raises UsageError if the job's -t or -r value is malformed."""
         if self._config.console is not None:
-            self._console = WorkerConsole(self._config.console, run_dir, spec.tee, spec.redirects)
+            self._console = WorkerConsole(self._config.console, run_dir, spec.tee, spec.redirects, redactor)
 
     def poll(self) -> None:
         """Print new output. Unlike the other methods, call it on the thread."""

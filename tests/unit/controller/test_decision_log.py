@@ -1,12 +1,12 @@
 """The console gets a decision's brief line, and the log file gets its full text."""
 
 import threading
-from pathlib import Path
 
 import pytest
 
 from keepstep.controller.decision_log import FILE_NAME, DecisionLog
 from keepstep.core.actions import Log
+from keepstep.system import private_files
 
 LINES = (
     Log(text="unchanged", level="warning"),
@@ -47,9 +47,9 @@ def test_unwritable_file_leaves_the_console_as_it_is(tmp_path, caplog):
 @pytest.mark.timeout(10)
 def test_blocked_storage_does_not_delay_the_console(tmp_path, monkeypatch):
     is_repaired = threading.Event()
-    real_open = Path.open
+    real_open = private_files.opener
     monkeypatch.setattr(
-        Path, "open", lambda *args, **kwargs: is_repaired.wait() and real_open(*args, **kwargs)
+        private_files, "opener", lambda *args, **kwargs: is_repaired.wait() and real_open(*args, **kwargs)
     )
     shown = []
     log = DecisionLog(tmp_path, lambda text, level: shown.append(text), is_verbose=False)

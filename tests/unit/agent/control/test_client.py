@@ -42,7 +42,9 @@ def test_steps_postpone_only_the_default_outage_limit(monkeypatch, users_limit_s
     clock = Mock(now_s=0, running_s=lambda: clock.now_s)
     monkeypatch.setattr(client, "clock", clock)
     monkeypatch.setattr(client, "WATCH_INTERVAL_S", 0)
-    connection = client.ControllerConnection("ws://127.0.0.1:1", Mock(), Mock(), Mock())
+    connection = client.ControllerConnection(
+        "ws://127.0.0.1:1", Mock(), Mock(), Mock(), token="t", redactor=Mock()
+    )
     connection.outage_limit_s = users_limit_s
 
     def train_for_5000_s() -> int:
@@ -56,7 +58,9 @@ def test_steps_postpone_only_the_default_outage_limit(monkeypatch, users_limit_s
 
 def test_suspension_is_no_outage(monkeypatch) -> None:
     pause = pausable(monkeypatch)
-    connection = client.ControllerConnection("ws://127.0.0.1:1", Mock(), Mock(), Mock())
+    connection = client.ControllerConnection(
+        "ws://127.0.0.1:1", Mock(), Mock(), Mock(), token="t", redactor=Mock()
+    )
 
     async def outage_after_pause_s() -> float:
         pause(3600)

@@ -23,6 +23,7 @@ from keepstep.core.failover.messages import (
     RequestVoteReply,
 )
 from keepstep.errors import WireError
+from keepstep.system import private_files
 from keepstep.wire.codec import as_json, decode
 from tests.support.waiting import wait_until_async
 
@@ -127,7 +128,8 @@ def fill_disk(disk: pytest.MonkeyPatch) -> None:
     def fail(*_: Any, **__: Any) -> None:
         raise OSError("no space left on device")
 
-    disk.setattr(Path, "open", fail)
+    disk.setattr(private_files, "opener", fail)
+    disk.setattr(private_files, "secret_opener", fail)
 
 
 def test_failure_to_persist_a_term_discards_the_replica(

@@ -14,6 +14,7 @@ from keepstep.agent.logs.index import LogIndexer
 from keepstep.agent.logs.reader import read_roles
 from keepstep.agent.workers.log_files import log_path
 from keepstep.agent.workers.log_storage import LogStorage
+from keepstep.inputs.redaction import Redactor
 
 
 @pytest.mark.slow
@@ -33,7 +34,7 @@ def test_console_and_index_catch_up_after_blocked_calls(tmp_path, monkeypatch):
         logs = LogStorage(tmp_path)
         logs.thread.start()
         router = ConsoleRouter(Mock(console=lines.append), Mock(), logs.thread)
-        router.open(Mock(tee="0", redirects="0"), tmp_path)
+        router.open(Mock(tee="0", redirects="0"), tmp_path, Redactor())
         indexer = LogIndexer("node", logs, lambda: [(0, 0)])
         router.follow(Mock(number=0, slot=0, waits_for_input=lambda: False), rank=0)
         indexer.poll()
