@@ -35,6 +35,7 @@ class StartWorker:
     Attributes:
         bootstrap: How it prepares for transparent mode. "rank" installs the hooks, "restart" also waits for
             its rank before the script starts, and "spare" also enters the sandbox. Empty: not at all.
+            "contained" only enters the sandbox, in a model-aware worker that may repeat the setup.
             "unprotected" also makes `keepstep.init()` act as under torchrun.
         world_size: The current size of a job with a range of nodes; 0: that of its `JobSpec`.
         finds_saves: If it becomes rank 0, it sends `ScriptSaveFound`.
@@ -48,7 +49,7 @@ class StartWorker:
     rank: int | None = None
     master_addr: str = ""
     restart_count: int = 0
-    bootstrap: Literal["", "rank", "restart", "spare", "unprotected"] = ""
+    bootstrap: Literal["", "rank", "restart", "spare", "contained", "unprotected"] = ""
     world_size: int = 0
     finds_saves: bool = False
     must_load: ScriptSaves | None = None

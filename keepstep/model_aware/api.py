@@ -18,7 +18,7 @@ from keepstep.core.launch import MODEL_AWARE, UNPROTECTED_VARIABLE
 from keepstep.core.worker.events import Connected
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.exit_codes import EXIT_PEER_LOST
-from keepstep.model_aware import passthrough
+from keepstep.model_aware import passthrough, sandboxing
 from keepstep.model_aware.collectives import ddp
 from keepstep.model_aware.collectives.process_group import BACKEND_NAME, register
 from keepstep.model_aware.collectives.replay_log import ReplayLog
@@ -184,6 +184,10 @@ def _init_protected(
     session.segment.enter(Phase.SETUP)
     groups = session.groups
     groups.connect_new = functools.partial(connect_new_group, session)
+    if generation is not None and generation.fresh and not generation.checkpoint:
+        sandboxing.leave_sandbox(session.log)  # the script starts anew, as under torchrun
+    else:
+        sandboxing.contain(resumes=generation is not None and generation.fresh)
     if generation is not None and generation.fresh:
         rank = rank_in(session, generation)
         # If this generation follows an incident, the first commit closes it.
@@ -290,18 +294,17 @@ class Run:
     def live(self) -> bool:
         """Whether this process runs a rank. False while a spare or a replacement warms up.
 
-        A warm-up runs the setup code and the first steps with untrained weights. Use this property to guard
-        side effects, such as writing files or logging to an experiment tracker.
+        A warm-up runs the setup code and the first steps with untrained weights. A sandbox keeps it from
+        changing files. Use this property to guard other side effects, such as logging to a tracker's server.
 
         Example:
             ```python
             if run.rank == 0 and run.live:
-                torch.save(model.state_dict(), "latest.pt")
+                wandb.init(id=run_id, resume="allow")
             ```
         """
         if self._worker is None:
             return True
-        self._worker.progress.script_reads_live = True
         return self._worker.session.live
 
     @property
@@ -531,7 +534,7 @@ class Run:
             become_rank=worker.promotion.become_rank,
             on_promoted=self._promoted,
         )
-        send_replay_log(session)
+        send_replay_log(session, files=sandboxing.end_setup())
         patch_pipeline_schedules()
         if not session.warming_up:
             _end_setup(session)

@@ -19,6 +19,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
+from keepstep.model_aware import sandboxing
 from keepstep.model_aware.loaders.components import epoch_setter
 from keepstep.model_aware.loaders.samplers import NO_BATCH
 from keepstep.patching.patches import Patches
@@ -45,6 +46,7 @@ def start_in_job(backend: str | None, reason: str) -> None:
         sys.stderr.write(f"keepstep: this spare exits: {reason}\n")
         sys.stderr.flush()
         os._exit(EXIT_WARMUP_FAILED)
+    sandboxing.leave_sandbox(lambda text: sys.stderr.write(f"keepstep: {text}\n"))
     dist.init_process_group(backend)
     keep_until_exit(dist.group.WORLD)
 

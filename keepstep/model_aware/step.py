@@ -7,8 +7,7 @@ run on invalid data.
 
 from __future__ import annotations
 
-import sys
-from types import CodeType, TracebackType
+from types import TracebackType
 from typing import Any, Protocol
 
 from keepstep.errors import StepInterrupted, UsageError
@@ -27,7 +26,7 @@ class StepLoop(Protocol):
 
     def leave_block(self, error: BaseException | None) -> bool: ...
 
-    def enter_aside(self, place: ScriptPlace, caller: CodeType) -> None: ...
+    def enter_aside(self, place: ScriptPlace) -> None: ...
 
     def leave_aside(self, error: BaseException | None) -> bool: ...
 
@@ -72,7 +71,7 @@ class Step:
 
         Place it before the `with step` block. Code in it may run collectives. If a rank fails, the aside ends
         early without an exception and the whole iteration is retried, so the code must be safe to repeat.
-        Asides also run during a warm-up: guard file writes with `run.live`.
+        Asides also run during a warm-up, which changes no file. Guard other effects with `run.live`.
 
         Returns:
             A context manager that yields nothing.
@@ -129,7 +128,7 @@ class Aside:
         self._place = place
 
     def __enter__(self) -> None:
-        self._loop.enter_aside(self._place, sys._getframe(1).f_code)
+        self._loop.enter_aside(self._place)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

@@ -123,7 +123,10 @@ HOOKS = NativeLibrary(
         "-Wl,-z,now",
         "-ldl",
     ),
-    loss="spares and drills can change the job's files through native code that Keepstep does not know",
+    loss=(
+        "spares run no drill and wait before the script's first line, and a replacement can change the job's files "
+        "through native code that Keepstep does not know"
+    ),
     variable="KEEPSTEP_SANDBOX",
     off_value="redirect",
 )

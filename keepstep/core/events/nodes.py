@@ -98,12 +98,15 @@ class WorkerIdle(ResentEvent):
     """A worker is waiting for a rank. `readiness` is "warm" (in init()) or "hot" (model built and warmed up).
 
     `held_bytes` is the device or host memory that a hot spare uses, or 0 if unknown. `pid` is for display.
+    `uncontained_reason` is the notice of a spare whose sandbox cannot contain native code, and which therefore must
+    run no drill or early warm-up.
     """
 
     worker: int
     readiness: str
     held_bytes: int = 0
     pid: int = 0
+    uncontained_reason: str = ""
 
 
 @message("SpareChecked")

@@ -122,7 +122,7 @@ from keepstep.core.job.protection.backups import backup_missed, backup_regained
 from keepstep.core.job.protection.first_commit import backward_passes_counted
 from keepstep.core.job.protection.inputs import forget_lost_observers, inputs_compared
 from keepstep.core.job.protection.mirrors import mirror_changed, update_mirrors
-from keepstep.core.job.protection.notices import limits_noticed
+from keepstep.core.job.protection.notices import add_notice, limits_noticed
 from keepstep.core.job.protection.replica_rules import log_replicas, replicas, state_described
 from keepstep.core.job.protection.script_restarts import restart_checked, script_save_found
 from keepstep.core.job.protection.self_checks import (
@@ -137,6 +137,7 @@ from keepstep.core.job.protection.verification import (
     drill_finished,
     drill_stall_charged,
     long_segments_timed,
+    spare_is_uncontained,
 )
 from keepstep.core.job.requests import Request, handle_request, rejection_reason
 from keepstep.core.job.rereading import rereading_estimated, rereading_progressed
@@ -459,6 +460,10 @@ class JobMachine:
             return
         worker.stage, worker.readiness = WorkerStage.IDLE, event.readiness
         worker.pid = event.pid or worker.pid
+        if event.uncontained_reason:
+            worker.is_uncontained = True
+            add_notice(self.state, event.uncontained_reason)
+            spare_is_uncontained(self.state)
         if event.readiness == "hot":
             self.state.spare_pool.spare_became_hot()
             enforce_memory_limit(self.state, worker, event.held_bytes)

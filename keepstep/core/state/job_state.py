@@ -599,12 +599,14 @@ class JobState:
             )
         return [new.number for new in started]
 
-    def _bootstrap(self, worker: int) -> Literal["", "rank", "restart", "spare", "unprotected"]:
+    def _bootstrap(self, worker: int) -> Literal["", "rank", "restart", "spare", "contained", "unprotected"]:
         launch = self.members.launch
         if launch.runs_only_script:
             return "unprotected"
         if not self.config.transparent or launch.mode == MODEL_AWARE:
-            return ""
+            is_model_aware = self.config.expects_init or launch.mode == MODEL_AWARE
+            is_first_start = worker in launch.ranks and not self.checkpoints.found
+            return "contained" if is_model_aware and not is_first_start else ""
         if not self.transparent or (worker in launch.ranks and not self.checkpoints.found):
             return "rank"
         return "restart" if self.lifecycle.restarting else "spare"

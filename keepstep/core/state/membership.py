@@ -86,6 +86,7 @@ class Worker:
         "_membership",
         "_stage",
         "finished",
+        "is_uncontained",
         "machine_error",
         "node",
         "number",
@@ -107,6 +108,7 @@ class Worker:
         self.readiness = ""
         self.pid = 0  # unknown until it is idle
         self.warm_up_requested = False
+        self.is_uncontained = False  # its native code could change the files of the running job
         self.step = 0
         self.status: int | None = None
         self.phase = ""  # phase of its main thread at exit

@@ -106,6 +106,7 @@ class ReplayLog:
         self.groups: list[str] = []  # keys of the rank's groups, in creation order
         self.parameters = ""  # digest of the parameter names
         self.state_layout = b""  # of the rank's state, if the job saves checkpoints
+        self.files = b""  # describes those that its setup has created
         self.setup_over = False
         self.whole = False  # whether the log includes the first steps
         self.fetch_whole: Callable[[], ReplayLog] | None = None  # blocks until the rank has run those steps
@@ -176,7 +177,7 @@ class ReplayLog:
         if self._bytes > MAX_PLAIN_BYTES:
             raise UsageError(TOO_LARGE.format(found=self._bytes / (1 << 20), packed="", limit=limit))
         entries = {key: list(kept) for key, kept in self._entries.items()}
-        own = {"groups": self.groups, "parameters": self.parameters, "whole": self.whole}
+        own = {"groups": self.groups, "parameters": self.parameters, "whole": self.whole, "files": self.files}
         data = zlib.compress(
             serialization.to_bytes({**own, "outline": self.state_layout, "entries": entries}), 1
         )
@@ -200,6 +201,7 @@ class ReplayLog:
         content = serialization.from_bytes(plain)
         replay_log.groups, replay_log.parameters = content["groups"], content["parameters"]
         replay_log.whole, replay_log.state_layout = content["whole"], content["outline"]
+        replay_log.files = content["files"]
         replay_log._entries = {key: deque(kept) for key, kept in content["entries"].items()}
         return replay_log
 

@@ -10,7 +10,6 @@ import contextlib
 import time
 from collections import deque
 from collections.abc import Callable
-from types import CodeType
 from typing import Any
 
 from torch.optim import Optimizer
@@ -18,6 +17,7 @@ from torch.optim import Optimizer
 from keepstep.core.repeated_step import StepValues, with_other_batches
 from keepstep.core.worker.events import BlockEnded, ServeState, UpdateTorn
 from keepstep.errors import StepInterrupted, UsageError
+from keepstep.model_aware import sandboxing
 from keepstep.model_aware.checkpointing.checkpointer import Checkpointer
 from keepstep.model_aware.checkpointing.interruption import ScriptInterrupter
 from keepstep.model_aware.collectives.interrupt import run_always_call_hooks
@@ -121,10 +121,8 @@ class Loop:
             session, self.recorder, self.exchange.replicas, faults, self.set_position
         )
         self.warmup = Warmup(
-            session,
             self,
             migration_target,
-            progress=progress,
             reports=reports,
             cursor=cursor,
             become_rank=become_rank,
@@ -181,6 +179,7 @@ class Loop:
         """Load the checkpoint that the job starts from, if any. Call once, before the first step."""
         if self.checkpointer.resume():
             self._guard.zero.recovered()  # a rank saves only its own partition
+            sandboxing.leave_sandbox(self.session.log)
 
     def next_step(self) -> Step:
         """Return the next step. Raises StopIteration when training is over."""
@@ -204,6 +203,7 @@ class Loop:
                 continue
             if self._just_promoted:  # the rank's state is restored, and no step has run yet
                 self._just_promoted = False
+                sandboxing.leave_sandbox(session.log)
                 script_timers.restore(self.recorder.timers)
                 self._on_promoted()
             if self.progress.final_barriers:  # this worker took over a rank that had finished
@@ -564,13 +564,11 @@ class Loop:
 
     # ---- asides ---------------------------------------------------------------------------------
 
-    def enter_aside(self, place: ScriptPlace, caller: CodeType) -> None:
-        """Enter `with step.aside():`, which is a statement of `caller`."""
+    def enter_aside(self, place: ScriptPlace) -> None:
+        """Enter `with step.aside():`."""
         if self.in_block:
             raise UsageError("step.aside() inside `with step:`: move it before the block.")
         if self.session.warming_up:
-            # A guard such as `step.number > 0 and run.live` is never evaluated in a warm-up.
-            self.warmup.ran_unguarded_aside |= "live" not in caller.co_names
             return
         if self.exchange.offers:  # an evaluation may swap other weights in
             self.session.segment.enter(Phase.WAITING)

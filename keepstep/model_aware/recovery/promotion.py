@@ -16,6 +16,7 @@ from keepstep import clock
 from keepstep.core.events import WorkerIdle
 from keepstep.core.worker.events import CopyStarted
 from keepstep.errors import UsageError
+from keepstep.model_aware import sandboxing
 from keepstep.model_aware.collectives.replay_log import ReplayLog
 from keepstep.model_aware.loaders.samplers import set_sampler_rank
 from keepstep.model_aware.parallel import resets
@@ -48,6 +49,7 @@ def fetch_replay_log(session: ModelAwareSession, rank: int, *, whole: bool = Fal
         answer = session.link.fetch("journal", rank, lineage=WHOLE if whole else "")
         if answer.data is not None and ((replay_log := ReplayLog.from_bytes(answer.data)).whole or not whole):
             replay_log.fetch_whole = functools.partial(fetch_replay_log, session, rank, whole=True)
+            sandboxing.learn_setup(replay_log.files)
             return replay_log
         if clock.running_s() > deadline_s:
             session.terminate(f"rank {rank} has not finished its setup in {limit_s:.0f} s")
@@ -55,7 +57,7 @@ def fetch_replay_log(session: ModelAwareSession, rank: int, *, whole: bool = Fal
         pause_s = min(2 * pause_s, LAST_POLL_S)
 
 
-def send_replay_log(session: ModelAwareSession, *, whole: bool = False) -> None:
+def send_replay_log(session: ModelAwareSession, *, whole: bool = False, files: bytes = b"") -> None:
     """Send this rank's replay log to the agent: after setup, and again with `whole` after the first steps."""
     replay_log = session.groups.replay_log
     if replay_log is None:
@@ -64,6 +66,7 @@ def send_replay_log(session: ModelAwareSession, *, whole: bool = False) -> None:
         replay_log.setup_over = True
         return
     if not replay_log.setup_over:
+        replay_log.files = files
         state = {storage_key(tensor) for tensor in session.protected.whole_tensors().values()}
         for text in replay_log.end_setup(state):
             session.log(text)

@@ -11,17 +11,11 @@ from torch.nn.parallel import DistributedDataParallel
 from keepstep.errors import StepInterrupted
 from keepstep.model_aware.loaders.base import DataCursor
 from keepstep.model_aware.recovery.migration_target import ModelAwareMigrationTarget
-from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.step import Step, StepLoop
-from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.tensors.wrappers import find_wrappers, with_wrappers
 
 WARMUP_STEPS = 2  # DDP rebuilds its buckets at the start of the second iteration
-UNGUARDED_ASIDE = (
-    "warning: this replacement warmed up by running step.aside() for steps 0 and 1 with untrained weights, and "
-    "the script did not check run.live. If those asides write checkpoints, guard the writes with `if run.live:`."
-)
 
 
 def steps_needed() -> int:
@@ -42,23 +36,18 @@ class Warmup:
 
     def __init__(
         self,
-        session: ModelAwareSession,
         loop: StepLoop,
         migration_target: ModelAwareMigrationTarget,
         *,
-        progress: LoopProgress,
         reports: ReportWriter,
         cursor: DataCursor | None,
         become_rank: Callable[[], bool],
     ) -> None:
-        self._session = session
-        self._progress = progress
         self._reports = reports
         self._loop = loop
         self._cursor = cursor
         self._become_rank = become_rank
         self._migration_target = migration_target
-        self.ran_unguarded_aside = False
         self._done = 0
         self._needed = WARMUP_STEPS
         self._micro = 0
@@ -74,8 +63,6 @@ class Warmup:
             self._reports.drop()
             if self._become_rank():
                 self._migration_target.restore_rank_state()
-                if self.ran_unguarded_aside and not self._progress.script_reads_live:
-                    self._session.log(UNGUARDED_ASIDE)
                 return None
         batch = None
         if self._cursor is not None:

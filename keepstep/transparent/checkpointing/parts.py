@@ -18,6 +18,7 @@ from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.checkpointing import header as headers
 from keepstep.transparent.checkpointing.identity import ScriptIdentity
 from keepstep.transparent.records import CommitRecord, RecordCodec
+from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.network.exchanges import queue_answers
 from keepstep.transparent.tensors.serving.served_state import HELD, ServedTensors
 from keepstep.transparent.tensors.storages import pages
@@ -58,7 +59,7 @@ class StagedRank:
             lineage=self.lineage,
             saved_ns=self.staged_ns,
             identity=self.identity,
-            history=self.record.route.files.decode(),
+            history=History.decode(self.record.route.files).without_removed().encode().decode(),
             doubts=list(self.doubts),
             contents={**self.contents, headers.CLOCKS: self.record.state.clocks},
             digests={name: headers.digest_of(blob) for name, blob in blobs.items()},

@@ -36,10 +36,11 @@ from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import list_reasons
 from keepstep.transparent.process import clocks
 from keepstep.transparent.records import CommitRecord
-from keepstep.transparent.sandbox.history import History
+from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.sandbox.network.answers import answer_log
+from keepstep.transparent.sandbox.recorder import MAX_CREATED
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import decode, is_user_module
 from keepstep.transparent.snapshot.images.image import without_data
@@ -120,7 +121,6 @@ class Resumption(StateSource):
         self.record = CommitRecord(state, route, segment_history=record.segment_history)
         self._first_heaps: dict[str, tuple[bytes, ...]] = {}
         self._old_settings = contextlib.ExitStack()
-        self._new_directories: list[str] = []
         self._removed_settings: list[str] = []
         self._other_changed_files: list[str] = []
         self._rate_report: RateReport | None = None  # on rank 0, once changes have been applied
@@ -156,8 +156,6 @@ class Resumption(StateSource):
             self.record = self._adaptation.record
 
     def end_warm_up(self) -> None:
-        if self._adaptation is not None and self._adaptation.has_new_paths:
-            self._new_directories = sandbox.keep_new_directories()
         resumed = process_inputs().end_resume(self.record.route.held_files)
         self._removed_settings = resumed.removed_settings
         self._other_changed_files = [finding.name for finding in resumed.other_changes]
@@ -167,7 +165,8 @@ class Resumption(StateSource):
         self._inexact_reasons += unnamed[:_MAX_LISTED]
         with self._restarting_on_error():
             self._files.undo()
-        leave_sandbox(self._session)
+        has_new_paths = self._adaptation is not None and self._adaptation.has_new_paths
+        leave_sandbox(self._session, keeps_own_names=has_new_paths)
         self._files.report()
         file_rules.on_longer_file = self._files.restore_longer_file
 
@@ -282,7 +281,12 @@ class Resumption(StateSource):
         # Release 0.2.0 kept none. Those of an unchanged script's warm-up stand in.
         first_heaps = self.record.route.first_heaps or ({} if changes else self._first_heaps)
         history = History.decode(self.record.route.files)
-        history = dataclasses.replace(history, directories=(*history.directories, *self._new_directories))
+        history = dataclasses.replace(
+            history,
+            host=host_identity(),
+            directories=(*history.directories, *sandbox.kept_directories()),
+            created=(*history.created, *sandbox.kept_paths()[:MAX_CREATED]),
+        )
         answer_log.end_segment()
         answer_log.extend_route()
         route = dataclasses.replace(

@@ -1,4 +1,4 @@
-"""Keeps a spare's start-up and warm-up from changing the job's files. Must not import torch.
+"""Keeps a repeated setup from changing the job's files, in both modes. Must not import torch.
 
 See README.md.
 
@@ -10,14 +10,16 @@ from keepstep.transparent.sandbox.lifecycle import (
     active,
     before_leaving,
     changed_inputs,
+    describe_setup,
+    end_setup,
     enter,
     fetch_history,
     files_lost_by_leaving,
     has_dropped,
     input_differences,
     is_damaged,
-    keep_new_directories,
     kept_directories,
+    kept_paths,
     leave,
     load_history,
     observe,
@@ -31,24 +33,29 @@ from keepstep.transparent.sandbox.lifecycle import (
     reveal,
     scratch_directory,
     shadow_root,
+    share_new_files,
+    shares_new_files,
     start_outside,
     stop_recording,
     wake,
     why_no_step,
+    why_uncontained,
 )
 
 __all__ = [
     "active",
     "before_leaving",
     "changed_inputs",
+    "describe_setup",
+    "end_setup",
     "enter",
     "fetch_history",
     "files_lost_by_leaving",
     "has_dropped",
     "input_differences",
     "is_damaged",
-    "keep_new_directories",
     "kept_directories",
+    "kept_paths",
     "leave",
     "load_history",
     "observe",
@@ -63,8 +70,11 @@ __all__ = [
     "reveal",
     "scratch_directory",
     "shadow_root",
+    "share_new_files",
+    "shares_new_files",
     "start_outside",
     "stop_recording",
     "wake",
     "why_no_step",
+    "why_uncontained",
 ]

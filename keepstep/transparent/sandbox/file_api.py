@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from keepstep.patching.patches import Handler, Patches
-from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.shadow import ShadowEntry
 from keepstep.transparent.sandbox.view import View
@@ -43,7 +42,6 @@ class FileApi:
         self._view = view
         self.files: weakref.WeakSet[Any] = weakref.WeakSet()
         self.temporary_directories: list[str] = []
-        self._created_directories: list[str] = []
         handlers: dict[str, Handler] = {
             "open": self._os_open,
             "lstat": functools.partial(self._status, follow=False),
@@ -137,13 +135,6 @@ class FileApi:
     def _mkdir(self, original: Any, path: Any, mode: int = 0o777, **options: Any) -> None:
         entry = self._view.find(_stripped(path), options.get("dir_fd"), follow=False)
         self._view.make_directory(entry, mode)
-        self._created_directories.append(entry.path)
-
-    def keep_new_directories(self) -> list[str]:
-        """Treat the created directories that the job lacks like the temporary ones, and return them."""
-        new = [path for path in self._created_directories if paths.status(path) is None]
-        self.temporary_directories += new
-        return new
 
     def _remove(self, original: Any, path: Any, *, directory: bool, dir_fd: int | None = None) -> None:
         self._view.remove(self._view.find(_stripped(path), dir_fd, follow=False), directory=directory)

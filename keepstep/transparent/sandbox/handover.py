@@ -7,7 +7,7 @@ import fcntl
 import os
 import re
 import stat
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 
 from keepstep.system.linux import O_PATH
 from keepstep.transparent.sandbox import paths
@@ -61,29 +61,22 @@ class Handover:
             if (entry := self._sandboxed(mapping.path)) is not None and entry.private:
                 yield mapping._replace(path=entry.path)
 
-    def keep(self, folders: Iterable[str]) -> None:
-        """Copy directories of the sandbox to the real file system, while it is active."""
-        for folder in folders:
-            with contextlib.suppress(OSError):
-                self._copy_out(self._view.find(folder))
-
-    def _copy_out(self, entry: ShadowEntry) -> None:
-        real = entry.path
-        mode = posix.lstat(entry.location).st_mode
-        if stat.S_ISDIR(mode):
-            paths.make_directories(real)
-            posix.chmod(real, stat.S_IMODE(mode))
-            for name in self._view.shadow.names(entry):
-                self._copy_out(self._view.shadow.child(entry, name))
-        elif stat.S_ISREG(mode) and paths.status(real) is None:
-            paths.copy_file(entry.location, real)
+    def written_files(self, *, only_logs: bool) -> set[str]:
+        """Return the files that are open only for writing, or else those that are mapped or also open for reading."""
+        found = set() if only_logs else {mapping.path for mapping in self._maps}
+        wanted = os.O_WRONLY if only_logs else os.O_RDWR
+        for descriptor, path, _ in self._descriptors:
+            with contextlib.suppress(OSError):  # closed meanwhile
+                if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == wanted:
+                    found.add(path)
+        return found
 
     def finish(self, expected: Collection[str]) -> list[str]:
         """Point the descriptors and maps at the real files, and return warnings.
 
         Args:
-            expected: The files to create if they are missing, as on another node. Any other missing file has a
-                name that is unique to this process, and its descriptor keeps the sandbox's version, unless it is a log.
+            expected: The files that the rank was writing. A descriptor whose file is missing keeps the sandbox's
+                version, unless it is a log that stands for one of these.
         """
         warnings = []
         # A directory that only the warm-up has made would be left behind empty. The restore enters the right one.
@@ -93,8 +86,8 @@ class Handover:
         os.chdir(directory)
         for descriptor, path, found in self._descriptors:
             try:
-                target = self._log_of_rank(descriptor, path, expected) or path
-                _reopen(descriptor, target, found, create=target in expected)
+                log = self._log_of_rank(descriptor, path, expected)
+                _reopen(descriptor, log or path, found, create=log is not None)
             except FileNotFoundError:
                 self.dropped.append(found)
             except OSError as error:

@@ -11,15 +11,18 @@ import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from keepstep.system.mounts import LOCAL_TYPES, mount_types
 from keepstep.system.process_start import process_start_ns
-from keepstep.transparent.sandbox import kernel
+from keepstep.transparent.sandbox import kernel, paths
+from keepstep.transparent.sandbox.places import is_shared_with_job
 from keepstep.worker.process.inputs.job_times import agent_created_ns
 
 ANY_FILE = "*"  # in `History.missed`, for a directory in which the setup has missed too many files to list
 # A history is stored as a JSON list of these fields. Release 0.2.0 stored only the required ones, and releases up to
 # 0.4.0 stored no inputs.
 _REQUIRED_FIELDS = ("started_ns", "first_commit_ns", "preceding", "directories", "host", "written", "pauses")
-_STORED_FIELDS = (*_REQUIRED_FIELDS, "found", "missed", "inputs", "answers")
+_STORED_FIELDS = (*_REQUIRED_FIELDS, "found", "missed", "inputs", "answers", "created", "start_directory")
+NEVER_NS = 1 << 62  # as `History.started_ns`, it makes every file older than the job, so that none is hidden
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +41,8 @@ class History:
         missed: The same for those that it did not find, unless it wrote them itself.
         inputs: The encoded `InputRecord`, with the version of each file that it has read.
         answers: The first answers of its setup's requests. Only the agents' copy has them, and no checkpoint.
+        created: The canonical paths that have appeared during its setup. A crowded directory has `ANY_FILE`.
+        start_directory: Its working directory when `created` was recorded.
     """
 
     started_ns: int
@@ -51,10 +56,12 @@ class History:
     missed: frozenset[int] = frozenset()
     inputs: str = ""
     answers: str = ""
+    created: tuple[str, ...] = ()
+    start_directory: str = ""
 
     def encode(self) -> bytes:
         values = [getattr(self, name) for name in _STORED_FIELDS]
-        if not self.answers:  # as in every record and checkpoint
+        while len(values) > _STORED_FIELDS.index("answers") and not values[-1]:
             values.pop()
         return json.dumps(
             values, separators=(",", ":"), default=sorted
@@ -80,13 +87,43 @@ class History:
             missed=frozenset(stored.get("missed", ())),
             inputs=stored.get("inputs", ""),
             answers=stored.get("answers", ""),
+            created=tuple(stored.get("created", ())),
+            start_directory=stored.get("start_directory", ""),
         )
 
     def resumed(self, pauses: Iterable[tuple[int, int]]) -> History:
         """Return the history for a job that continues from a checkpoint."""
         latest = sorted({*(self.pauses or ()), *pauses})
-        # Without a host, the directories are created again: even on this one, they may have been cleaned up.
-        return dataclasses.replace(self, host="", pauses=tuple(latest))
+        old, new = self.start_directory, os.getcwd()
+        created = tuple(
+            new + path[len(old) :] if path.startswith(f"{old}/") else path for path in self.created
+        )
+        # Without a host, nothing counts as removed by the job: any storage may have been cleaned up since.
+        return dataclasses.replace(self, host="", pauses=tuple(latest), created=created, start_directory=new)
+
+    def shares_storage(self, path: str) -> bool:
+        """Whether this process would see what the rank has created at `path`."""
+        if self.host in ("", host_identity()):
+            return bool(self.host)
+        types = mount_types()
+        return types.get(paths.enclosing(path, types) or "/") not in LOCAL_TYPES
+
+    def removed(self) -> set[str]:
+        """Return what the rank's setup has created and the job has since removed or renamed."""
+        own = (*self.created, *self.directories, *self.written) if self.host else ()
+        # The storage of the workers' logs may hang.
+        scripts = (path for path in own if not is_shared_with_job(path))
+        missing = (path for path in scripts if paths.status(path.removesuffix(f"/{ANY_FILE}")) is None)
+        return set(filter(self.shares_storage, missing))
+
+    def without_removed(self) -> History:
+        """Return the history for a checkpoint. A resume cannot tell the job's removals from a lost disk."""
+        removed = self.removed()
+        kept = {
+            name: tuple(path for path in getattr(self, name) if path not in removed)
+            for name in ("created", "directories", "written")
+        }
+        return dataclasses.replace(self, **kept)  # type: ignore[arg-type]
 
     def was_staged(self, born_ns: int, modified_ns: int) -> bool:
         """Whether a file was put here for a later job: during a pause, or as a copy of one older than the job."""

@@ -8,24 +8,28 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Sequence
+from pathlib import PurePath
 from typing import Any
 
 from keepstep.errors import UsageError
 from keepstep.native.libraries import HOOKS, why_unusable
 from keepstep.patching.patches import Patches
+from keepstep.system.process_start import process_start_ns
 from keepstep.transparent import notices
 from keepstep.transparent.sandbox import checkpoints, file_clock, kernel, native, paths
 from keepstep.transparent.sandbox.children import Children
+from keepstep.transparent.sandbox.databases import Databases
 from keepstep.transparent.sandbox.file_api import FileApi
 from keepstep.transparent.sandbox.handover import Handover, real_files_being_written
-from keepstep.transparent.sandbox.history import History, host_identity
+from keepstep.transparent.sandbox.history import ANY_FILE, NEVER_NS, History, host_identity
 from keepstep.transparent.sandbox.inputs.differences import InputDifferences
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.libc.hooks import LibcHooks
 from keepstep.transparent.sandbox.memory_maps import PrivateMaps
 from keepstep.transparent.sandbox.network.answers import answer_log
+from keepstep.transparent.sandbox.new_files import NewFiles
 from keepstep.transparent.sandbox.places import Places
-from keepstep.transparent.sandbox.recorder import HistoryBuilder
+from keepstep.transparent.sandbox.recorder import HistoryBuilder, find_created
 from keepstep.transparent.sandbox.view import FileObserver, View
 from keepstep.worker.process.output import print_own
 
@@ -36,13 +40,17 @@ _NO_BYTECODE: Any = 2
 
 
 class _Sandbox:
-    def __init__(self, mechanism: str) -> None:
+    def __init__(self, mechanism: str, *, hides: bool) -> None:
         places = Places()
-        self.view = View(places, History.of_node())
-        self._hooks = None if mechanism == "redirect" else _load_hooks(self.view)
+        self.view = View(places, History.of_node() if hides else History(NEVER_NS))
+        self.new_files = NewFiles(self.view.shadow.root)
+        self.uncontained_reason: str | None = None
+        self._hooks = None if mechanism == "redirect" else self._load_hooks()
         self._written_before = real_files_being_written(self.view)
         self.history_loaded = False
-        process_inputs().start_supplying(f"{places.data}/inputs")
+        inputs = process_inputs()  # before any patch, and before the script changes its directory
+        if hides:
+            inputs.start_supplying(f"{places.data}/inputs")
         self.before_leaving: list[Callable[[], None]] = []
         self._patches = Patches(self._follow_parent)
         self._files = FileApi(self.view, self._patches)
@@ -50,11 +58,21 @@ class _Sandbox:
             self.view, self._patches, self._warn_of_programs, has_hooks=self._hooks is not None
         )
         self._patches.spread()
+        self._databases = None if hides else Databases(self.view, self._patches)
         native.install_in(self.view, self._patches)
         self._private_maps = PrivateMaps(self.view, self._patches)
         self._wrote_bytecode = not sys.dont_write_bytecode
         sys.dont_write_bytecode = _NO_BYTECODE  # the import system does not use the patched functions
-        _log(f"sandbox: path redirection, {'also' if self._hooks else 'but not'} in the C library")
+        if hides:  # the console shows a model-aware rank's first lines
+            _log(f"sandbox: path redirection, {'also' if self._hooks else 'but not'} in the C library")
+
+    def _load_hooks(self) -> LibcHooks | None:
+        try:
+            return LibcHooks(self.view)
+        except OSError as error:
+            self.uncontained_reason = HOOKS.notice(str(error))
+            _report(self.uncontained_reason)
+            return None
 
     def _warn_of_programs(self, error: OSError) -> None:
         programs = "statically linked ones can " if self._hooks else ""
@@ -83,15 +101,42 @@ class _Sandbox:
         with contextlib.suppress(OSError):
             os.chdir(self.view.shadow.visible_path(os.getcwd()))
 
-    def keep_new_directories(self) -> list[str]:
-        return self._files.keep_new_directories()
+    def flush(self) -> None:
+        self._files.flush()
+        kernel.libc.fflush(None)
 
-    def leave(self) -> list[str]:
+    def _publish(self, handover: Handover, *, keeps_own_names: bool) -> None:
+        """Create what the rank needs and the real file system lacks."""
+        history = self.view.hiding.history
+        of_rank = {*history.created, *history.directories, *history.written}
+        crowded = [os.path.dirname(path) for path in of_rank if os.path.basename(path) == ANY_FILE]
+        temporary = self._files.temporary_directories
+        # The script may have spelled a directory with links, and makes its parents without naming them.
+        folders = {os.path.realpath(folder) for folder in (*history.directories, *temporary)}
+        of_rank |= folders | {str(parent) for folder in folders for parent in PurePath(folder).parents}
+
+        def is_needed(path: str) -> bool:
+            return (
+                keeps_own_names
+                or path in of_rank
+                or paths.enclosing(path, (*crowded, *temporary)) is not None
+            )
+
+        published = self.new_files.publish(
+            history,
+            is_needed,
+            logs=handover.written_files(only_logs=True),
+            in_use={*temporary, *handover.written_files(only_logs=False)},
+        )
+        _own_paths.extend(path for path in published if path in temporary or path not in of_rank)
+
+    def leave(self, *, keeps_own_names: bool) -> list[str]:
         view = self.view
         for callback in self.before_leaving:
             callback()
-        self._files.flush()
-        kernel.libc.fflush(None)
+        if self._databases is not None:
+            self._databases.close()
+        self.flush()
         process_inputs().stop_supplying()
         for path in sorted(real_files_being_written(view) - self._written_before):
             _report(
@@ -99,8 +144,7 @@ class _Sandbox:
                 "Open it with Python's functions, or write it before the job starts"
             )
         handover = Handover(view)
-        handover.keep(self._files.temporary_directories)
-        _kept_directories.extend(self._files.temporary_directories)
+        self._publish(handover, keeps_own_names=keeps_own_names)
         if self._hooks is not None:
             self._hooks.stop()
         self._patches.remove()
@@ -108,11 +152,13 @@ class _Sandbox:
             sys.dont_write_bytecode = not self._wrote_bytecode
         self._children.close()
         history = view.hiding.history
-        if history.host != host_identity():  # the rank's directories may have been on its local disk
-            for folder in history.directories:
-                with contextlib.suppress(OSError):
-                    os.makedirs(folder, exist_ok=True)
-        warnings = handover.finish(history.written)
+        # A snapshot brings the rank's own names, which this process may not have chosen.
+        for folder in set(history.directories) - history.removed():
+            with contextlib.suppress(OSError):
+                os.makedirs(folder, exist_ok=True)
+        warnings = self.new_files.warnings + handover.finish(history.written)
+        if self._databases is not None:
+            warnings += self._databases.reopen()
         _dropped_files.extend(handover.dropped)
         self._private_maps.share()
         view.places.release()
@@ -121,7 +167,7 @@ class _Sandbox:
 
 _current: _Sandbox | None = None
 _history_builder: HistoryBuilder | None = None
-_kept_directories: list[str] = []
+_own_paths: list[str] = []
 _dropped_files: list[os.stat_result] = []
 
 
@@ -134,22 +180,17 @@ def _report(message: str) -> None:
     notices.add(message)
 
 
-def _load_hooks(view: View) -> LibcHooks | None:
-    try:
-        return LibcHooks(view)
-    except OSError as error:
-        _report(HOOKS.notice(str(error)))
-        return None
-
-
 def _check_hooks() -> None:
     """Warn from a rank, because a spare's notices are sent only once it has replaced one."""
     if not HOOKS.is_turned_off() and (reason := why_unusable(HOOKS)):
         notices.add(HOOKS.notice(reason))
 
 
-def enter() -> None:
-    """Enter the sandbox. Call it before the script starts, while the process has one thread.
+def enter(*, hides: bool = True) -> None:
+    """Enter the sandbox. Call it before the script starts, while no other thread uses files.
+
+    Args:
+        hides: Whether to show the files as the rank's setup saw them. A model-aware script sees them as they are.
 
     Raises:
         UsageError: If `KEEPSTEP_SANDBOX` is invalid.
@@ -160,12 +201,43 @@ def enter() -> None:
     if mechanism not in MECHANISMS:
         raise UsageError(f"KEEPSTEP_SANDBOX={mechanism} is invalid. Use one of: {', '.join(MECHANISMS)}.")
     if _current is None:
-        _current = _Sandbox(mechanism)
+        _current = _Sandbox(mechanism, hides=hides)
 
 
 def active() -> bool:
     """Whether this process is in the sandbox."""
     return _current is not None
+
+
+def why_uncontained() -> str | None:
+    """Return why this sandbox lets native code write to the real files, unless the user has accepted that."""
+    return None if _current is None else _current.uncontained_reason
+
+
+def share_new_files() -> None:
+    """Create missing files for real from now on, because this rank's setup runs together with those of the others."""
+    if _current is not None and not _current.view.shares_new_files:
+        _current.flush()
+        _current.new_files.publish(_current.view.hiding.history, lambda path: True)
+        _current.view.shares_new_files = True
+
+
+def shares_new_files() -> bool:
+    """Whether `share_new_files` is in force."""
+    return _current is not None and _current.view.shares_new_files
+
+
+def end_setup() -> None:
+    """Note that the warm-up begins to train, so that `leave` keeps nothing that it writes from now on."""
+    if _current is not None:
+        _current.flush()
+        _current.new_files.end_setup()
+
+
+def describe_setup() -> bytes:
+    """In a model-aware rank, return a history that hides nothing, and tells which files its setup has created."""
+    created = find_created(process_start_ns(), os.getcwd())
+    return History(NEVER_NS, host=host_identity(), created=created).encode()
 
 
 def scratch_directory() -> str:
@@ -269,14 +341,14 @@ def changed_inputs() -> dict[str, int]:
     return {path: found.st_mtime_ns for path, found in statuses.items() if found is not None}
 
 
-def keep_new_directories() -> list[str]:
-    """Let `leave` keep the directories that only this warm-up has created, with their files. Returns them."""
-    return [] if _current is None else _current.keep_new_directories()
+def kept_paths() -> Sequence[str]:
+    """Return what `leave` has copied to the real file system under a name that the rank did not have."""
+    return _own_paths
 
 
 def kept_directories() -> Sequence[str]:
-    """Return the directories of the warm-up that `leave` has copied to the real file system."""
-    return _kept_directories
+    """Return the directories among `kept_paths`."""
+    return list(filter(paths.is_directory, _own_paths))
 
 
 def has_dropped(descriptor: int) -> bool:
@@ -314,12 +386,16 @@ def before_leaving(callback: Callable[[], None]) -> None:
         _current.before_leaving.append(callback)
 
 
-def leave() -> list[str]:
-    """Drop what was written and return to the real files. Return warnings for the log."""
+def leave(*, keeps_own_names: bool = False) -> list[str]:
+    """Return to the real files, and create the missing ones that the setup has written. Return warnings for the log.
+
+    Args:
+        keeps_own_names: Whether the script goes on using the names that it has chosen, and not those of a snapshot.
+    """
     global _current
     if _current is None:
         return []
-    warnings = _current.leave()
+    warnings = _current.leave(keeps_own_names=keeps_own_names)
     _current = None
     return warnings
 
@@ -331,7 +407,10 @@ def shadow_root() -> str | None:
 
 def files_lost_by_leaving() -> set[str]:
     """Return the files that exist only in the sandbox."""
-    return set() if _current is None else set(_current.view.shadow.private_files())
+    if _current is None:
+        return set()
+    root = _current.view.shadow.root
+    return {path for path in _current.new_files.missing() if not paths.is_directory(root + path)}
 
 
 def record_inputs() -> None:

@@ -9,10 +9,10 @@ import itertools
 import os
 import stat
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from keepstep.patching.patches import Patches
-from keepstep.transparent.sandbox import file_clock, kernel, native
+from keepstep.transparent.sandbox import file_clock, kernel, native, paths
 from keepstep.transparent.sandbox.history import (
     ANY_FILE,
     History,
@@ -20,10 +20,13 @@ from keepstep.transparent.sandbox.history import (
     name_key,
     path_key,
 )
+from keepstep.transparent.sandbox.originals import posix
+from keepstep.transparent.sandbox.places import is_shared_with_job
 from keepstep.worker.process.inputs.setup_recorder import SetupListener, setup_recorder
 
 MAX_SCANNED_ENTRIES = 2000
 MAX_LOOKUPS_PER_DIRECTORY = 200  # of files that exist, and of those that do not
+MAX_CREATED = 500
 _MAX_ENTRIES_PER_DIRECTORY = 200
 
 
@@ -36,6 +39,7 @@ class HistoryBuilder(SetupListener):
         self._history = History(started_ns, None, _scan(started_ns), (), host_identity())
         self._history.publish()
         self._directories: dict[str, None] = {}
+        self._created: dict[str, None] = {}
         self._found: dict[str, bool] = {}  # by absolute path
         self._written: set[str] = set()  # those of them that the setup has written since
         self._counts: collections.Counter[tuple[str, bool]] = collections.Counter()
@@ -61,6 +65,8 @@ class HistoryBuilder(SetupListener):
             self._found[path] = found
 
     def created(self, path: str) -> None:
+        if len(self._created) < MAX_CREATED:
+            self._created[path] = None
         if path in self._found:
             self._written.add(path)
 
@@ -86,6 +92,8 @@ class HistoryBuilder(SetupListener):
             written=tuple(_open_for_writing()),
             found=frozenset(key for key, found in keys.items() if found),
             missed=frozenset(key for key, found in keys.items() if not found),
+            created=find_created(self._history.started_ns, self._directory, self._created),
+            start_directory=self._directory,
         )
         self._history.publish()
         self._found, self._written, self._counts = {}, set(), collections.Counter()
@@ -100,10 +108,57 @@ def _open_for_writing() -> Iterator[str]:
                 yield path
 
 
+def _named_paths() -> list[str]:
+    """Return the existing paths on the command line."""
+    words = [word.rpartition("=")[2] for word in sys.argv[1:]]
+    return [os.path.realpath(word) for word in words if os.path.exists(word)]
+
+
+def find_created(started_ns: int, directory: str, written: Iterable[str] = ()) -> tuple[str, ...]:
+    """Return `History.created`: the `written` paths that exist, and what a search finds to be new.
+
+    Native code and programs create files unseen. The search covers `directory` and the paths on the command line.
+    """
+
+    def is_new(path: str) -> bool:
+        found = paths.status(path)
+        if found is None or found.st_ctime_ns < started_ns or is_shared_with_job(path):
+            return False
+        return (kernel.birth_time_ns(path) or found.st_mtime_ns) >= started_ns
+
+    own = [
+        path for path in map(paths.canonical, written) if paths.status(path) and not is_shared_with_job(path)
+    ]
+    named = _named_paths()
+    created = dict.fromkeys([*own, *filter(is_new, named)])
+    pending = collections.deque(filter(paths.is_directory, dict.fromkeys([*own, *named, directory])))
+    seen = set(pending)
+    while pending:
+        folder = pending.popleft()
+        has_room = len(seen) < MAX_SCANNED_ENTRIES and len(created) < MAX_CREATED
+        entries = []
+        if has_room:
+            with contextlib.suppress(OSError), posix.scandir(folder) as listing:
+                entries = list(itertools.islice(listing, _MAX_ENTRIES_PER_DIRECTORY))
+        is_crowded = not has_room or len(entries) == _MAX_ENTRIES_PER_DIRECTORY
+        if is_crowded and folder in created and is_new(folder):
+            created[f"{folder}/{ANY_FILE}"] = None
+            continue
+        has_changed = bool(entries) and (found := paths.status(folder)) and found.st_mtime_ns >= started_ns
+        for entry in entries:
+            if entry.path in seen or entry.name == "__pycache__":
+                continue
+            seen.add(entry.path)
+            if has_changed and is_new(entry.path):
+                created[entry.path] = None
+            if entry.is_dir(follow_symlinks=False) and (entry.path in created or entry.name[0] != "."):
+                pending.append(entry.path)
+    return tuple(created)
+
+
 def _scan(started_ns: int) -> frozenset[int]:
     """Return the keys of the first files, breadth first, under the paths on the command line and `.`."""
-    words = [word.rpartition("=")[2] for word in sys.argv[1:]]
-    pending = collections.deque(os.path.realpath(word) for word in (*words, ".") if os.path.exists(word))
+    pending = collections.deque([*_named_paths(), os.path.realpath(".")])
     seen, keys = set(pending), set()
     while pending:
         path = pending.popleft()

@@ -10,7 +10,6 @@ import errno
 import os
 import stat
 import time
-from collections.abc import Iterator
 from typing import NamedTuple
 
 from keepstep.system.mounts import MAX_LINKS
@@ -80,21 +79,6 @@ class Shadow:
         if stat.S_ISLNK(found.st_mode) and (target := posix.readlink(copy)).startswith(ALIAS):
             return ShadowEntry(path, target[len(ALIAS) :], True, masked)
         return ShadowEntry(path, copy, True, masked)
-
-    def private_files(self, folder: str = "") -> Iterator[str]:
-        """Yield the regular files of the tree that have no real file of the same name."""
-        try:
-            names = posix.listdir(self.root + folder)
-        except OSError:  # it has been removed meanwhile
-            return
-        for name in names:
-            path = f"{folder}/{name}"
-            if name.startswith(MARKERS) or (found := paths.status(self.root + path)) is None:
-                continue
-            if stat.S_ISDIR(found.st_mode):
-                yield from self.private_files(path)
-            elif stat.S_ISREG(found.st_mode) and paths.status(path) is None:
-                yield path
 
     def _marker(self, path: str) -> str:
         folder, name = os.path.split(path)

@@ -6,6 +6,7 @@ The methods raise OSError like the calls that they stand for.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import stat
@@ -57,6 +58,9 @@ class View:
         self._forgiven: set[str] = set()
         self.observer: FileObserver | None = None
         self._was_overruled = False
+        #: Whether a missing file is created for real, because the setups of other ranks may wait for it.
+        self.shares_new_files = False
+        self._new_files: set[str] = set()
 
     def find(self, path: str, dir_fd: int | None = None, *, follow: bool = True) -> ShadowEntry:
         """Resolve a path as the script gives it."""
@@ -85,6 +89,26 @@ class View:
 
     def is_shared(self, entry: ShadowEntry) -> bool:
         """Whether changes to the entry go to the real file."""
+        return self._is_always_shared(entry) or self._is_new(entry)
+
+    def _is_new(self, entry: ShadowEntry, *, or_empty: bool = False) -> bool:
+        """Whether `shares_new_files` applies. Once it does, it also covers all that is later under that name."""
+        path = entry.path
+        if not self.shares_new_files or entry.masked or entry.location != path:
+            return False
+        if not self._new_files.isdisjoint([path, *map(str, PurePath(path).parents)]):
+            return True
+        if (found := paths.status(path)) is None:
+            is_new = paths.is_directory(os.path.dirname(path))
+        else:
+            is_new = or_empty and stat.S_ISREG(found.st_mode) and not found.st_size
+        if is_new:
+            self._new_files.add(path)
+            with contextlib.suppress(OSError):  # native code then writes it in the sandbox
+                self.on_shared(path)
+        return is_new
+
+    def _is_always_shared(self, entry: ShadowEntry) -> bool:
         if entry.masked:
             return False
         if self.places.is_own(entry.path):
@@ -178,7 +202,9 @@ class View:
         if flags & os.O_CREAT:
             entry = self._with_parents(entry)
             entry = self._vacate(entry, exclusive=bool(flags & os.O_EXCL) and self.hiding.enabled)
-        return entry.path if self.is_shared(entry) else self.shadow.for_open(entry, flags)
+        # An empty file has nothing to lose, and may be a lock that another rank has just created.
+        is_real = self._is_always_shared(entry) or self._is_new(entry, or_empty=True)
+        return entry.path if is_real else self.shadow.for_open(entry, flags)
 
     # Once hiding has ended, the script repeats a segment of the rank, on files that the job has changed since.
 
@@ -310,7 +336,9 @@ class View:
         if paths.status(source.location) is None:
             self._consult(source)
         directory = stat.S_ISDIR(posix.lstat(source.location).st_mode)
-        shared = self.is_shared(source), self.is_shared(target)
+        # A new name for one of the job's files must not become a real copy of it.
+        is_jobs = not self.is_shared(source) and paths.status(source.path) is not None
+        shared = self.is_shared(source), self._is_always_shared(target) if is_jobs else self.is_shared(target)
         if all(shared) or source.path == target.path:
             posix.rename(source.location, target.location)
             return
@@ -349,7 +377,7 @@ class View:
 
     def for_filling(self, folder: ShadowEntry) -> str:
         """Return a directory in which native code may create the files of `folder`."""
-        if self.is_shared(self.shadow.child(folder, "any")):
+        if self._is_always_shared(self.shadow.child(folder, "any")) or self._is_new(folder):
             return folder.path
         paths.make_directories(self.shadow.root + folder.path)
         return self.shadow.root + folder.path

@@ -25,7 +25,7 @@ from keepstep.transparent.integrations import catalog
 from keepstep.transparent.process import launch
 from keepstep.transparent.process.collector import collector_paused
 from keepstep.transparent.restarting.service import restart_evidence
-from keepstep.transparent.startup import spare
+from keepstep.transparent.startup import contained, spare
 from keepstep.worker.process import script_runner
 from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.process.output import print_own
@@ -113,6 +113,10 @@ def _on_script_end(succeeded: bool) -> None:
 def run(command: Sequence[str]) -> None:
     """Run `[python, -u, ...]` in this process, in the role that the agent has given it."""
     role = os.environ.pop(BOOTSTRAP_VARIABLE)
+    if role == "contained":
+        catalog.declare()
+        contained.run(command)
+        return
     restart_evidence.take_request()
     launch.begin(command, spare=role == "spare")
     catalog.declare()
@@ -155,8 +159,10 @@ def main() -> None:
             script_runner.set_proc_cmdline(command, os.environ)
         run([sys.executable, "-u", *arguments])
         return
+    if (role := os.environ.pop(BOOTSTRAP_VARIABLE)) == "contained":
+        spare_start.execute(command)
     why = f"{command[0]} is not run by {sys.executable} without interpreter options"
     print_own(f"keepstep: transparent mode is unavailable: {why}")
-    if os.environ.pop(BOOTSTRAP_VARIABLE) == "spare":  # the other nodes must differ from this one
+    if role == "spare":  # the other nodes must differ from this one
         os._exit(EXIT_WARMUP_FAILED)
     spare_start.execute(command)

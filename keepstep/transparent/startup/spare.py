@@ -75,7 +75,8 @@ class _Spare:
             gpu_target=self._waiter.gpu_target,
             on_missing_gpu=_refuse_rank,
         )
-        if waits or local_rank.device_order_is_fixed():
+        self._waiter.uncontained_reason = sandbox.why_uncontained()
+        if waits or self._waiter.uncontained_reason or local_rank.device_order_is_fixed():
             rank_environment.await_final()
             return
         self._ran_ahead = True

@@ -112,6 +112,7 @@ class Takeover:
         source = self._source
         with source.handling_errors():
             captured = self.warm_up.arrive(point)
+            sandbox.end_setup()
             source.choose_record(point, captured, self.warm_up)
             keeper.learn(source.record.buffers)
             if self.warm_up.obstacles(source.record.state):
@@ -159,10 +160,10 @@ class Takeover:
             self._source.mark_inexact(reason)
 
 
-def leave_sandbox(session: TransparentSession) -> None:
+def leave_sandbox(session: TransparentSession, *, keeps_own_names: bool = False) -> None:
     """Give a process that becomes a rank the real files and the console. A drill never leaves the sandbox."""
     session.exit_if_sandbox_is_damaged()
-    notices = sandbox.leave()
+    notices = sandbox.leave(keeps_own_names=keeps_own_names)
     interception.install()
     launch.end_warm_up()
     for notice in notices:

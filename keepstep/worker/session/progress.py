@@ -14,11 +14,9 @@ class LoopProgress:
         rewind_due: The step that the script has just left is invalid and will be retried.
         final_step: The number of committed steps when the loop ended.
         final_barriers: Commit barriers passed after the last step: one ends the loop, and one each `run.finish()`.
-        script_reads_live: The script has read `run.live`, so it presumably guards its side effects in a warm-up.
     """
 
     resumption_due: bool = False
     rewind_due: bool = False
     final_step: int = 0
     final_barriers: int = 0
-    script_reads_live: bool = False

@@ -84,9 +84,11 @@ def test_late_parameter_group_disables_protection_but_training_continues(tmp_pat
 
 
 @pytest.mark.parametrize("guard", ["True", "run.live", "step.number > 3 and run.live"])
-def test_replacement_warns_if_its_warm_up_ran_an_unguarded_aside(guard: str, tmp_path: Path) -> None:
-    script = tmp_path / "script.py"
-    script.write_text(f"{HEAD}    with step.aside():\n        if {guard}: print('saved'){BLOCK}")
+def test_aside_of_a_warm_up_changes_no_file_whatever_its_guard(guard: str, tmp_path: Path) -> None:
+    script, saved = tmp_path / "script.py", tmp_path / "saved"
+    save = f"if {guard} and run.rank == 0: print(step.number, file=open({str(saved)!r}, 'a'), flush=True)"
+    script.write_text(f"{HEAD}    with step.aside():\n        {save}{BLOCK}")
     job = run_job(tmp_path / "run", [str(script)], ranks=2, spares=1, faults=["rank=0,step=5,at=backward"])
     assert job.status == 0, job.output
-    assert ("did not check run.live" in job.worker_log()) == (guard == "True")
+    steps = list(map(int, saved.read_text().split()))
+    assert steps == sorted(steps) and steps[-1] == 9

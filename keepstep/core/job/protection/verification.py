@@ -24,7 +24,7 @@ from keepstep.core.events import CensusTaken, DrillFinished, DrillStallCharged, 
 from keepstep.core.job.protection.self_checks import protection, unprotected_members
 from keepstep.core.long_segments import FOREIGN_KIND, RELEASED_SHARE, least_duration_s
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.membership import WorkerStage
+from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.protection.verification import (
     BUDGET_WAIT,
     CANNOT_RESTORE,
@@ -416,6 +416,16 @@ def _log_if_restorable(state: JobState, rank: int) -> None:
         state.log(f"a drill has now restored rank {rank}; {outcome}")
 
 
+def spare_is_uncontained(state: JobState) -> None:
+    """Have the status say why no drill runs, if that leaves no spare for one."""
+    if not _drill_spares(state):
+        state.verification.drill_skipped = "no spare can run one, because its node lacks the sandbox's hooks"
+
+
+def _drill_spares(state: JobState) -> list[Worker]:
+    return [spare for spare in state.spares() if not spare.is_uncontained]
+
+
 def advance_drills(state: JobState, now_s: float) -> None:
     """Start a drill if one is due. Call only while there is no lost member or failure report."""
     found = state.verification
@@ -509,7 +519,7 @@ def _next_drills(state: JobState) -> list[_NextDrill]:
         spare, uncached_rank = cache_drill
         due_s = max(found.next_cache_drill_s, found.budget.affordable_at_s(CACHE_DRILL_STALL_S))
         drills.append(_NextDrill(due_s=due_s, spare=spare, rank=uncached_rank, caches_only=True))
-    spare = state.spares()[-1].number  # the last one that a recovery would take
+    spare = _drill_spares(state)[-1].number  # the last one that a recovery would take
     if (target := found.segment_target()) and found.addresses.get(state.newest.ranks[target.rank]):
         due_s = max(found.segments.next_drill_s, found.budget.affordable_at_s(MAX_STALL_S))
         drills.append(_NextDrill(due_s=due_s, spare=spare, rank=target.rank, segment_kind=target.kind))
@@ -524,7 +534,7 @@ def _cache_drill(state: JobState) -> tuple[int, int] | None:
     found = state.verification
     if state.newest is None or not found.first_ranks or found.unrestorable:
         return None
-    spares = {spare.node: spare.number for spare in state.spares()}
+    spares = {spare.node: spare.number for spare in _drill_spares(state)}
     key = (spares, found.drills, state.newest.number)
     if key != found.cache_drill_key:  # the choice looks at every rank, and this runs after every event
         found.cache_drill_key, found.cache_drill = key, _choose_cache_drill(state, spares)
@@ -560,7 +570,7 @@ def _may_drill(state: JobState) -> bool:
         and state.incident is None
         and not state.moves.by_rank
         and not state.early_warm_ups.by_rank
-        and bool(state.spares())
+        and bool(_drill_spares(state))
         and next(unprotected_members(state), None) is None
         and ((status := protection(state)).on or status.tries_recovery)
     )

@@ -171,7 +171,8 @@ def _choose_spares(
     unusable.update(
         spare.number
         for spare in state.spares()
-        if spare.node in state.node_health.partitions
+        if spare.is_uncontained
+        or spare.node in state.node_health.partitions
         or state.node_groups.avoids((spare.node, spare.slot), now_s)
     )
     # A rank with a node group prefers its own slot, unless its GPU or its node is the suspect.

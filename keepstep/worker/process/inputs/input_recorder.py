@@ -42,7 +42,7 @@ _FOREIGN_FILE = re.compile(r"^/dev/|/(site|dist)-packages/")
 # These read on behalf of their caller.
 _INTERMEDIARIES = re.compile(
     r"os|posixpath|_?collections.abc|pathlib.*|codecs"
-    r"|keepstep\..*\.(patches|input_recorder|setup_recorder|rank_environment|restarting\.guard)"
+    r"|keepstep\..*\.(patches|file_api|input_recorder|setup_recorder|rank_environment|restarting\.guard)"
 )
 _SETTINGS_LIBRARIES = frozenset(
     """click configargparse decouple dotenv draccus dynaconf environs gin hydra jsonargparse omegaconf pydantic_settings

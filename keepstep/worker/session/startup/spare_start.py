@@ -113,10 +113,11 @@ class RankWaiter:
 
     `on_message` receives the messages that do not concern the wait. `migrating` tells afterwards whether the
     rank's worker is still running, and `is_early` whether it may keep the rank. `generation` and `welcome` are what
-    the agent has sent.
+    the agent has sent. With an `uncontained_reason`, the worker is asked to run nothing before it has a rank.
     """
 
     def __init__(self, on_message: Callable[[Any], None] = lambda message: None) -> None:
+        self.uncontained_reason: str | None = None
         self.migrating = False
         self.is_early = False
         self.generation: Generation | None = None
@@ -180,7 +181,12 @@ class RankWaiter:
                         self.welcome = welcome
                         self._welcomed = True
                         self._orphan_timeout_s = timeout_s
-                        idle = WorkerIdle(worker=worker, readiness=BEFORE_INIT, pid=os.getpid())
+                        idle = WorkerIdle(
+                            worker=worker,
+                            readiness=BEFORE_INIT,
+                            pid=os.getpid(),
+                            uncontained_reason=self.uncontained_reason or "",
+                        )
                         framing.send_frame(agent, codec.encode(idle))
                         agent.settimeout(None)
                         self._agent = agent
