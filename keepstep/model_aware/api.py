@@ -534,7 +534,7 @@ class Run:
             become_rank=worker.promotion.become_rank,
             on_promoted=self._promoted,
         )
-        send_replay_log(session, files=sandboxing.end_setup())
+        send_replay_log(session, files=sandboxing.end_setup(is_rank=not session.warming_up))
         patch_pipeline_schedules()
         if not session.warming_up:
             _end_setup(session)

@@ -5,9 +5,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+import os
+from collections.abc import Callable, Sequence
 
 from keepstep.transparent import sandbox
+
+#: The result of `sandbox.describe_setup` in the first worker of this rank.
+_rank_setup = b""
 
 
 def contain(*, resumes: bool) -> None:
@@ -17,15 +22,25 @@ def contain(*, resumes: bool) -> None:
         sandbox.share_new_files()
 
 
-def end_setup() -> bytes:
-    """Call before the first step. Returns what `learn_setup` needs to know about the files of this setup."""
+def end_setup(*, is_rank: bool) -> bytes:
+    """Call before the first step. In a rank, it returns the argument of `learn_setup`."""
+    global _rank_setup
     sandbox.end_setup()
-    return sandbox.describe_setup() if sandbox.shares_new_files() or not sandbox.active() else b""
+    if is_rank:
+        _rank_setup = sandbox.describe_setup()
+    return _rank_setup
 
 
 def learn_setup(description: bytes) -> None:
-    """Take the result of `end_setup` in the rank that this worker warms up as."""
+    """Learn which files the setup has created in the rank that this worker warms up as."""
+    global _rank_setup
+    _rank_setup = description
     sandbox.load_history(description)
+
+
+def removed_files() -> list[str]:
+    """Return what the rank's setup has created and the job has removed since, for a checkpoint."""
+    return sandbox.removed_since(_rank_setup) if _rank_setup else []
 
 
 def leave_sandbox(log: Callable[[str], object]) -> None:
@@ -33,3 +48,11 @@ def leave_sandbox(log: Callable[[str], object]) -> None:
     # No snapshot replaces the script's variables, so it goes on using the names that it has chosen.
     for warning in sandbox.leave(keeps_own_names=True):
         log(f"warning: {warning}")
+
+
+def remove_again(removed: Sequence[str]) -> None:
+    """After a resume, remove those of the saved `removed_files` that this process's setup has brought back."""
+    created = set(sandbox.kept_paths())
+    for path in sorted(created.intersection(removed), reverse=True):
+        with contextlib.suppress(OSError):  # it is gone, or holds other files
+            (os.rmdir if os.path.isdir(path) and not os.path.islink(path) else os.unlink)(path)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 import signal
 
 import pytest
@@ -60,6 +62,16 @@ def test_files_survive_a_recovery_and_two_power_cuts_after_one_checkpoint(tmp_pa
     third = run_protected(tmp_path / "third", job, [Kill(15, at="written", ranks=(0,))], after=first)
     assert "resumed at step 13" in second.console and "resumed at step 13" in third.console
     assert_continues(run_baseline(tmp_path / "baseline", job), first, second, third)
+
+
+def test_resume_on_an_empty_disk_brings_back_what_the_setup_wrote_and_the_job_kept(tmp_path):
+    job = job_in(tmp_path, script="setup_output.py", spares=1)
+    first = run_protected(tmp_path / "first", job, [Kill(6, ranks=(0,)), Stop(13, saved=True)])
+    shutil.rmtree(first.outputs / "scratch")
+    second = run_protected(tmp_path / "second", job, [Kill(22, ranks=(0,))], after=first)
+    baseline = run_baseline(tmp_path / "baseline", job)
+    assert_continues(baseline, first, second)
+    assert sorted(os.listdir(second.outputs / "scratch")) == ["data", "finished", "latest", "model"]
 
 
 def test_rollback_leaves_each_row_once(tmp_path):

@@ -16,6 +16,7 @@ from keepstep.checkpoint.names import module_paths
 from keepstep.checkpoint.pieces import KeyPath, Piece, locate, stage
 from keepstep.checkpoint.writer import CheckpointPart
 from keepstep.core.types import Lineage
+from keepstep.model_aware import sandboxing
 from keepstep.model_aware.checkpointing.changed_settings import ScriptSettings
 from keepstep.model_aware.checkpointing.optimizer_state import state_tensors
 from keepstep.model_aware.checkpointing.saved_state import (
@@ -109,6 +110,7 @@ class CheckpointCapture:
             omitted=sorted(protected.copied_names()),
             inexact=[UNPROTECTED] if self._session.checks.disabled else [],
             shardings=gradients.shardings(protected.parameters()) if gradients.reused else {},
+            removed_files=sandboxing.removed_files(),
         )
 
     def state_layout(self) -> StateLayout:

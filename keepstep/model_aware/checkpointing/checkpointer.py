@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -13,7 +14,8 @@ from keepstep.checkpoint.manifest import MODEL_AWARE, CheckpointError, DamagedEr
 from keepstep.checkpoint.reader import PartReader
 from keepstep.checkpoint.writer import CheckpointPart
 from keepstep.core.text import counted
-from keepstep.errors import UsageError, WireError
+from keepstep.errors import ProtectionError, UsageError, WireError
+from keepstep.model_aware import sandboxing
 from keepstep.model_aware.checkpointing.capture import CheckpointCapture
 from keepstep.model_aware.checkpointing.emergency_save import ModelAwareEmergencySaver
 from keepstep.model_aware.checkpointing.resizing import ResizedPart
@@ -32,6 +34,7 @@ from keepstep.worker.process.inputs.job_times import JobTimes
 from keepstep.worker.process.inputs.resume_check import ResumeCheck, why_refused
 from keepstep.worker.process.timers.table import for_new_job, script_timers
 from keepstep.worker.session.part_writer import PartWriter
+from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors.tensors import local_part
 
 # Rewinds the rank to the start of its step, and returns its data cursor and final barrier count.
@@ -85,9 +88,9 @@ class Checkpointer:
                     ResizedPart(reader, session, self._cursor) if saved_ranks != session.world_size else None
                 )
                 load_part(resized or reader, session.protected, self._recorder, self._replicas, set_position)
-                setup = SavedRankState.from_bytes((resized or reader).blob(VALUES_BLOB)).setup
+                saved = SavedRankState.from_bytes((resized or reader).blob(VALUES_BLOB))
                 settings.resume(
-                    setup,
+                    saved.setup,
                     apply=control.applies_changes,
                     resized=resized is not None,
                     epochs=None if self._cursor is None else self._cursor.epoch_resize,
@@ -117,7 +120,17 @@ class Checkpointer:
                 session.log(f"warning: {warning}")
         if reasons := "; ".join(session.protected.inexact.reasons()):
             session.log(f"warning: training resumes from {path.name}, but not bit-exactly: {reasons}")
+        self._use_real_files(saved)
         return True
+
+    def _use_real_files(self, saved: SavedRankState) -> None:
+        session = self._session
+        assert session.store is not None
+        sandboxing.leave_sandbox(session.log)
+        # Another rank's setup may still need these files. After a failure they stay, and the loop deals with it.
+        with contextlib.suppress(RuntimeError, OSError, ProtectionError):
+            session.store.meet({"resumed": session.world_size}, timeout_s(session, "setup"), discard=True)
+            sandboxing.remove_again(saved.removed_files)
 
     def _refuse_changes(self) -> None:
         """End the job if the user has changed the setup, and has not asked to apply that."""

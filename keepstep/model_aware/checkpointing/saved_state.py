@@ -44,6 +44,7 @@ class SavedRankState:
         inexact: Why a resumed run may differ from an uninterrupted one.
         setup: `ScriptSettings.encoded`.
         shardings: By parameter, those of the saved gradients that are not distributed like it.
+        removed_files: What the setup has created and the job has removed since.
     """
 
     values: dict[str, Any]
@@ -59,6 +60,7 @@ class SavedRankState:
     inexact: list[str] = field(default_factory=list)
     setup: bytes = b""
     shardings: dict[str, Sharding] = field(default_factory=dict)
+    removed_files: list[str] = field(default_factory=list)
 
     def to_bytes(self) -> bytes:
         """Raises UnpackableError."""

@@ -179,7 +179,6 @@ class Loop:
         """Load the checkpoint that the job starts from, if any. Call once, before the first step."""
         if self.checkpointer.resume():
             self._guard.zero.recovered()  # a rank saves only its own partition
-            sandboxing.leave_sandbox(self.session.log)
 
     def next_step(self) -> Step:
         """Return the next step. Raises StopIteration when training is over."""

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from keepstep.system.mounts import LOCAL_TYPES, mount_types
 from keepstep.system.process_start import process_start_ns
 from keepstep.transparent.sandbox import kernel, paths
+from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.places import is_shared_with_job
 from keepstep.worker.process.inputs.job_times import agent_created_ns
 
@@ -113,7 +114,7 @@ class History:
         own = (*self.created, *self.directories, *self.written) if self.host else ()
         # The storage of the workers' logs may hang.
         scripts = (path for path in own if not is_shared_with_job(path))
-        missing = (path for path in scripts if paths.status(path.removesuffix(f"/{ANY_FILE}")) is None)
+        missing = (path for path in scripts if _is_gone(path.removesuffix(f"/{ANY_FILE}")))
         return set(filter(self.shares_storage, missing))
 
     def without_removed(self) -> History:
@@ -149,6 +150,15 @@ class History:
                 return cls.decode(file.read())
         except (OSError, ValueError):
             return cls(agent_start_ns())
+
+
+def _is_gone(path: str) -> bool:
+    """An error of the storage says nothing about the file."""
+    try:
+        posix.lstat(path)
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | NotADirectoryError)
+    return False
 
 
 def path_key(path: str) -> int:

@@ -128,6 +128,7 @@ class _Sandbox:
             logs=handover.written_files(only_logs=True),
             in_use={*temporary, *handover.written_files(only_logs=False)},
         )
+        _own_paths.extend(path for path, was_missing in self.view.shared_files.copy().items() if was_missing)
         _own_paths.extend(path for path in published if path in temporary or path not in of_rank)
 
     def leave(self, *, keeps_own_names: bool) -> list[str]:
@@ -218,7 +219,7 @@ def share_new_files() -> None:
     """Create missing files for real from now on, because this rank's setup runs together with those of the others."""
     if _current is not None and not _current.view.shares_new_files:
         _current.flush()
-        _current.new_files.publish(_current.view.hiding.history, lambda path: True)
+        _own_paths.extend(_current.new_files.publish(_current.view.hiding.history, lambda path: True))
         _current.view.shares_new_files = True
 
 
@@ -238,6 +239,11 @@ def describe_setup() -> bytes:
     """In a model-aware rank, return a history that hides nothing, and tells which files its setup has created."""
     created = find_created(process_start_ns(), os.getcwd())
     return History(NEVER_NS, host=host_identity(), created=created).encode()
+
+
+def removed_since(description: bytes) -> list[str]:
+    """Return which of the files in a result of `describe_setup` the job has removed."""
+    return sorted(History.decode(description).removed())
 
 
 def scratch_directory() -> str:
@@ -342,7 +348,7 @@ def changed_inputs() -> dict[str, int]:
 
 
 def kept_paths() -> Sequence[str]:
-    """Return what `leave` has copied to the real file system under a name that the rank did not have."""
+    """Return what the sandbox has created on the real file system, under a name that the rank did not have."""
     return _own_paths
 
 

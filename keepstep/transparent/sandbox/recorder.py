@@ -132,7 +132,10 @@ def find_created(started_ns: int, directory: str, written: Iterable[str] = ()) -
     named = _named_paths()
     created = dict.fromkeys([*own, *filter(is_new, named)])
     pending = collections.deque(filter(paths.is_directory, dict.fromkeys([*own, *named, directory])))
-    seen = set(pending)
+    seen = {
+        *pending,
+        os.path.abspath(os.environ.get("KEEPSTEP_RUN_DIR") or directory),
+    }  # its storage may hang
     while pending:
         folder = pending.popleft()
         has_room = len(seen) < MAX_SCANNED_ENTRIES and len(created) < MAX_CREATED

@@ -60,7 +60,8 @@ class View:
         self._was_overruled = False
         #: Whether a missing file is created for real, because the setups of other ranks may wait for it.
         self.shares_new_files = False
-        self._new_files: set[str] = set()
+        #: The paths to which that has applied, and whether each was missing.
+        self.shared_files: dict[str, bool] = {}
 
     def find(self, path: str, dir_fd: int | None = None, *, follow: bool = True) -> ShadowEntry:
         """Resolve a path as the script gives it."""
@@ -96,14 +97,16 @@ class View:
         path = entry.path
         if not self.shares_new_files or entry.masked or entry.location != path:
             return False
-        if not self._new_files.isdisjoint([path, *map(str, PurePath(path).parents)]):
+        found = paths.status(path)
+        if not self.shared_files.keys().isdisjoint([path, *map(str, PurePath(path).parents)]):
+            self.shared_files.setdefault(path, found is None)
             return True
-        if (found := paths.status(path)) is None:
+        if found is None:
             is_new = paths.is_directory(os.path.dirname(path))
         else:
             is_new = or_empty and stat.S_ISREG(found.st_mode) and not found.st_size
         if is_new:
-            self._new_files.add(path)
+            self.shared_files[path] = found is None
             with contextlib.suppress(OSError):  # native code then writes it in the sandbox
                 self.on_shared(path)
         return is_new

@@ -91,6 +91,95 @@ def test_another_host_gets_the_directories_and_files_of_the_rank(site):
     assert (site.cwd / "out/log").read_text() == "after\n"
 
 
+SETUP = """
+        from keepstep.transparent.sandbox.history import History, host_identity
+        sandbox.enter(hides=False)
+        names = ("out", "out/config", "out/log", "out/link", "kept")
+        sandbox.load_history(History(1, host={host}, created=[f"{{BASE}}/cwd/{{name}}" for name in names]).encode())
+        os.mkdir("out")
+        for name in ("out/config", "out/unique", "kept"):
+            Path(name).write_text("setup")
+        os.symlink("config", "out/link")
+        os.rename("old", "old.1")
+        log = open("out/log", "w")
+        print("header", file=log)
+        sandbox.end_setup()
+        print("warm-up", file=log)
+        Path("out/best").write_text("untrained")
+        assert sandbox.leave(keeps_own_names={keeps}) == []
+        print("after", file=log, flush=True)
+"""
+
+
+@pytest.mark.parametrize(("keeps", "own"), [(False, []), (True, ["out/unique"])])
+def test_another_host_gets_the_missing_files_of_the_setup_but_none_of_the_steps(site, keeps, own):
+    site.write({"kept": "job", "old/file": "job"})
+    site.run(SETUP.format(host="'elsewhere'", keeps=keeps))
+    assert sorted(site.files()) == [
+        "kept",
+        "old",
+        "old/file",
+        "out",
+        "out/config",
+        "out/link",
+        "out/log",
+        *own,
+    ]
+    texts = [(site.cwd / name).read_text() for name in ("kept", "out/link", "out/log")]
+    assert texts == ["job", "setup", "header\nafter\n"]
+
+
+def test_files_that_the_job_has_removed_stay_removed(site):
+    site.write({"old/file": "job"})
+    site.run(SETUP.format(host="host_identity()", keeps=True))
+    assert sorted(site.files()) == ["old", "old/file"]
+
+
+def test_resuming_rank_creates_missing_files_at_once_and_changes_no_other(site):
+    site.write({"kept": "job", "old/file": "job", "done": ""})
+    site.run("""
+        sandbox.enter(hides=False)
+        os.mkdir("early")
+        sandbox.share_new_files()
+        Path("early/new").write_text("new")
+        subprocess.run("echo program > made; echo program > kept", shell=True, check=True)
+        Path("draft").write_text("setup")
+        os.replace("draft", "kept")
+        os.rename("old", "old.1")
+        os.remove("done")
+        job("test -s early/new && test -s made && grep -q job kept")
+        sandbox.leave(keeps_own_names=True)
+    """)
+    assert sorted(site.files()) == ["done", "early", "early/new", "kept", "made", "old", "old/file"]
+    assert (site.cwd / "kept").read_text() == "job"
+
+
+@pytest.mark.parametrize("journal", ["wal", "delete"])
+@pytest.mark.parametrize("exists", [True, False])
+def test_sqlite_connection_continues_on_the_real_database(site, journal, exists):
+    site.run(f"""
+        import sqlite3
+        def connect():
+            connection = sqlite3.connect("rows.db", isolation_level=None)
+            connection.executescript("PRAGMA journal_mode={journal}; CREATE TABLE IF NOT EXISTS rows (text)")
+            return connection
+        if {exists}:
+            connect().close()
+        sandbox.enter(hides=False)
+        connection = connect()
+        connection.row_factory = sqlite3.Row
+        connection.create_function("word", 0, lambda: "after")
+        cursor = connection.cursor()
+        sandbox.end_setup()
+        if {exists}:
+            cursor.execute("INSERT INTO rows VALUES ('warm-up')")
+        assert sandbox.leave(keeps_own_names=True) == []
+        cursor.execute("INSERT INTO rows VALUES (word())")
+        assert connection.execute("SELECT * FROM rows").fetchone()["text"] == "after"
+        assert connect().execute("SELECT * FROM rows").fetchall() == [("after",)]
+    """)
+
+
 def test_large_array_is_mapped_without_a_copy(site):
     site.run("""
         import numpy

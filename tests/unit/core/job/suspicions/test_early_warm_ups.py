@@ -169,6 +169,16 @@ def test_short_setup_uses_up_no_spare():
     assert not prepared(job)
 
 
+def test_spare_that_cannot_contain_native_code_gets_no_drill_and_no_early_warm_up():
+    job = slow_job()
+    job.send(WorkerIdle(worker=2, readiness="before_init", uncontained_reason="it has no hooks"))
+    pass_census(job)
+    pause(job, 2)
+    assert not prepared(job) and not of(StartDrill, job.past)
+    assert job.machine.state.verification.notices == ["it has no hooks"]
+    assert "lacks the sandbox's hooks" in job.machine.state.why_unverified()
+
+
 def test_no_spare_warms_up_for_a_rank_that_cannot_be_replaced():
     only_copy, unprotected = slow_job("ab"), slow_job()
     unprotected.send(SelfCheckFailed(worker=0, check="script", reason="it uses a thread", step=5))
