@@ -39,6 +39,7 @@ from keepstep.agent.peers.service import PeerService
 from keepstep.agent.rpc import RpcHandlers
 from keepstep.agent.store import GenerationStore
 from keepstep.agent.tasks import TaskSet, tick
+from keepstep.agent.undo.service import UndoLogService
 from keepstep.agent.watchdog.sampler import Sampler
 from keepstep.agent.watchdog.stalls import StallRequests
 from keepstep.agent.watchdog.suspects import SuspectReporter
@@ -149,9 +150,11 @@ class Agent:
         )
         if not config.embedded:
             self.expect_remote_controller()
+        self._undo_log = UndoLogService(lambda: {worker.number: worker.spool_owner for worker in self._workers})
         self._peers = PeerService(
             config, self._announcements, self._store, self._workers.segment_of, self._workers.published
         )
+        self._peers.records.recent_changes = self._undo_log.answer
         self._follower = RaftFollower(config, self._controller.outage_s, self._follow_controller)
         self._follower.serve(self.rpc_handlers, self._peers)
         self._kept_inputs = KeptInputs(
@@ -233,6 +236,7 @@ class Agent:
             await self._peers.open(self._controller.send)
             self._adoption.save(immediately=True)  # save the peer address
             self._detached = False
+            self._undo_log.start()
             for work in (
                 self._run_connection(),
                 create_metrics_listener(
@@ -550,6 +554,7 @@ class Agent:
     # ---- worker exit ----
 
     def _worker_exited(self, worker: WorkerProcess, event: WorkerExited) -> None:
+        worker.last_exit = event
         # Later, workers report their own errors, and no recovery should wait for this disk.
         is_early = self._announcements.newest is None and not self._stopping
         if self._held_exits or (is_early and (event.status or 0) > 0):
@@ -687,12 +692,16 @@ class Agent:
         await self._controller.flush(FLUSH_TIMEOUT_S)
         self._tasks.end()
 
+    async def _close_undo_log(self) -> None:
+        with contextlib.suppress(RuntimeError):  # no thread can start
+            await asyncio.to_thread(self._undo_log.close, is_final=not self._detached)
+
     async def _leave(self) -> None:
         if not self._detached:
             self._workers.kill_all()
             await asyncio.gather(self._workers.end_all(), self._backfill.end_all())
             await self._tasks.finish(DUMP_TIMEOUT_S)
-        await asyncio.gather(self._checkpoints.close(), self._directories.close())
+        await asyncio.gather(self._checkpoints.close(), self._directories.close(), self._close_undo_log())
         self._suspects.close()
         await self._tasks.cancel()
         self._dirs.stop_restoring()

@@ -134,10 +134,11 @@ class Fetch:
     "mirror" asks for a JSON list of the nodes that hold a mirror of the rank. With `replicas`, it asks for some
     of the nodes on which those ranks have stashed their shard under `rank`.
     "values" asks for the `StepValues` that an earlier worker of the rank has left of the step after `lineage`.
+    "changes" asks what the rank's earlier workers have lately done to files, or with `lineage=NEWEST` the asking one.
     """
 
     request: int
-    what: Literal["record", "journal", "mirror", "values"]
+    what: Literal["record", "journal", "mirror", "values", "changes"]
     rank: int
     lineage: str = ""
     replicas: tuple[int, ...] = ()
@@ -242,7 +243,7 @@ class PeerFetch:
     `fresh_since` is the generation of the last full restart. Anything older is obsolete.
     """
 
-    what: Literal["record", "journal", "mirror", "values"]
+    what: Literal["record", "journal", "mirror", "values", "changes"]
     rank: int
     lineage: str = ""
     fresh_since: int = 0

@@ -6,12 +6,16 @@ regardless of location, and the search stops early once no better result is poss
 
 from __future__ import annotations
 
+import json
+
 from keepstep.agent.peers.queries import PeerQueries, PeerSearch
 from keepstep.agent.peers.rank_state import LocalRecords, RecordMatch
 from keepstep.agent.peers.replay_logs import ReplayLogs
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.wire.chunks import digests_of
 from keepstep.wire.messages import NEWEST, WHOLE, Fetch, Fetched, PeerFetch, PeerFetched
+from keepstep.wire.store_batch import pack_parts
+from keepstep.wire.transport.framing import MAX_FRAME_BYTES
 
 DEADLINE_S = 1.0  # in a small job
 # The share of the deadline to keep waiting after the first match. A live agent replies soon, a lost node never.
@@ -40,6 +44,8 @@ class StateLookup:
         if fetch.what == "journal":
             return await self._replay_log(fetch)
         history = self._announcements.rank_history(fetch.rank)
+        if fetch.what == "changes":
+            return await self._recent_changes(worker, fetch, history)
         predecessor = next((other for other in history if other != worker), None)
         if fetch.what == "values":
             return await self._step_values(fetch, predecessor)
@@ -61,6 +67,14 @@ class StateLookup:
         if predecessor is not None and not self._records.is_local(predecessor):
             await self._queries.ask(self._announcements.locations.holders("record", fetch.rank), search)
         return Fetched(request=fetch.request, data=search.data)
+
+    async def _recent_changes(self, worker: int, fetch: Fetch, history: list[int]) -> Fetched:
+        """Reply with the workers' numbers as JSON, newest first, followed by the answer of each node."""
+        workers = [worker] if fetch.lineage == NEWEST else [other for other in history if other != worker]
+        search = _ChangesSearch(self._peer_request(fetch), self._records.recent_changes(workers))
+        if not all(map(self._records.is_local, workers)):
+            await self._queries.ask(self._announcements.locations.hosts_of([fetch.rank]), search)
+        return Fetched(request=fetch.request, data=pack_parts([json.dumps(workers).encode(), *search.answers]))
 
     async def _replay_log(self, fetch: Fetch) -> Fetched:
         whole = fetch.lineage == WHOLE
@@ -127,6 +141,25 @@ class _ValuesSearch(_LogSearch):
 
     def patience_s(self, extra_s: float) -> float:
         return GRACE_SHARE * super().patience_s(extra_s)
+
+
+class _ChangesSearch(PeerSearch):
+    """The search for the recent changes of a rank's workers, which only their own agents have."""
+
+    def __init__(self, request: PeerFetch, own_answer: bytes) -> None:
+        super().__init__(request)
+        self.answers = [own_answer]
+
+    @property
+    def is_successful(self) -> bool:
+        return True
+
+    def patience_s(self, extra_s: float) -> float:
+        return DEADLINE_S + extra_s
+
+    def take(self, node: str, answer: PeerFetched) -> None:
+        if answer.data is not None and sum(map(len, [*self.answers, answer.data])) < MAX_FRAME_BYTES // 2:
+            self.answers.append(answer.data)
 
 
 class _RecordSearch(PeerSearch):

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from keepstep.agent.peers.backup_store import BackupStore
+from keepstep.agent.undo.service import UndoLogService
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.wire.chunks import Chunk
 from keepstep.wire.memory.shared_memory import WorkerSegment
@@ -59,6 +60,8 @@ class LocalRecords:
         self._announcements = announcements
         self._segment_of = segment_of
         self._backups = backups
+        #: `UndoLogService.answer`
+        self.recent_changes: Callable[[list[int]], bytes] = UndoLogService(dict).answer
 
     def find(self, rank: int, lineage: str) -> RecordMatch | None:
         """Return the best local record with this lineage, or with `NEWEST` the newest of any lineage."""
@@ -99,6 +102,8 @@ class LocalRecords:
             return PeerFetched(data=None)
         if fetch.what == "values":
             return PeerFetched(data=self.step_values(fetch.rank, fetch.lineage))
+        if fetch.what == "changes":
+            return PeerFetched(data=self.recent_changes(self._announcements.rank_history(fetch.rank)))
         found = self.find(fetch.rank, fetch.lineage)
         if found is None:
             return PeerFetched(data=None, steps=self.steps(fetch.rank))

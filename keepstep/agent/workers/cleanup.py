@@ -18,6 +18,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
+from keepstep.agent.undo.service import store_leftovers
 from keepstep.agent.workers import procfs, stale_locks
 from keepstep.inputs.temporary_space import with_room_first
 from keepstep.system.mounts import MountGuard
@@ -175,6 +176,7 @@ def remove_stale() -> list[Path]:
         if not is_owned_by_user(folder) or _owner_is_alive(owner) or users_of(_segment_dir_of(folder)):
             continue
         if not _owner_is_alive(owner):  # an agent may have adopted it during the search for its users
+            store_leftovers(folder)
             remove(folder)
             removed.append(folder)
     return removed

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import keepstep
+from keepstep.agent.undo.service import store_leftovers
 from keepstep.agent.workers import cleanup
 from keepstep.wire.memory.standstill import StandstillWait
 
@@ -57,6 +58,7 @@ def main(segments: Path, *remove: Path) -> None:
         pass
     StandstillWait("the workers are killed", None, warn=lambda text: None).run(segments)  # it has no log
     cleanup.kill_users_of(segments)
+    store_leftovers(segments)
     for folder in remove:
         cleanup.remove(folder)
 

@@ -7,6 +7,7 @@ import contextlib
 import logging
 import os
 import shutil
+import signal
 import sys
 import time
 from collections import defaultdict
@@ -17,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep import clock
+from keepstep.agent.undo.service import SpoolOwner
 from keepstep.agent.workers import limits, procfs
 from keepstep.agent.workers.counters import phase_name, published_of, step_of
 from keepstep.agent.workers.environment import (
@@ -119,6 +121,7 @@ class WorkerProcess:
     dying: WorkerExited | None = (
         None  # the early exit report, sent while its process or group is still exiting
     )
+    last_exit: WorkerExited | None = None  # the latest report, early or not
     before_init: bool = False
     prepare: Prepare | None = None  # resent when a spare that waited before init() reconnects
 
@@ -126,6 +129,17 @@ class WorkerProcess:
     def files(self) -> tuple[Path, ...]:
         """The worker's files in the segment directory, which need not exist."""
         return Path(self.segment.path), self.stacks, Path(flight_recorder_path(self.segment.path))
+
+    @property
+    def spool_owner(self) -> SpoolOwner:
+        """The worker, as its undo log needs it. Any thread."""
+        step = 0
+        with contextlib.suppress(ValueError):  # the segment has just been closed
+            step = self.segment.step
+        last = self.last_exit
+        was_killed = last is not None and last.status == -signal.SIGKILL
+        is_explained = self.killed_on_purpose or (last is not None and last.oom_killed)
+        return SpoolOwner(self.segment.path, step, not self.alive, was_killed and not is_explained)
 
     @property
     def progress_marker(self) -> tuple[int, ...]:

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 
 from keepstep.patching.patches import Patches
 from keepstep.system.linux import O_TMPFILE
-from keepstep.transparent.journal import callers
+from keepstep.transparent.undo import callers
 from keepstep.transparent.journal.operations import (
     APPENDS,
     CREATIONS,
@@ -39,72 +39,22 @@ from keepstep.transparent.journal.operations import (
 from keepstep.transparent.journal.outputs import live_file_handlers, output_tracker
 from keepstep.transparent.journal.replay import FileReplay, opening_effect
 from keepstep.transparent.journal.timestamps import Timestamps
-from keepstep.transparent.journal.undo_log import LoggedEffect, UndoLog, head_of
 from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.sandbox import file_api, kernel, native, paths, places
 from keepstep.transparent.sandbox.originals import posix
-from keepstep.worker.process.forked_children import ThreadLocal
+from keepstep.transparent.undo import coverage
+from keepstep.transparent.undo.open_files import is_appending, raw_of
+from keepstep.transparent.undo.tracker import Suspension, tracker
 from keepstep.worker.process.inputs.setup_recorder import WRITE_FLAGS
 
-# Bytecode does not depend on how often it is written, and trackers continue their own files.
-# Users keep output in folders such as `.cache` and `wandb` too, so a folder's name is not enough.
-_IGNORED = re.compile(
-    r"/__pycache__(/[^/]*\.(pyc|nb[ci])[^/]*)?$|\.tfevents\.[^/]*$|/joblib_memmapping_folder_"
-    r"|/wandb/(.*/)?(debug[^/]*\.log|[^/]*\.wandb)$"
-)
 _RISKY_COMMAND = re.compile(r"(^|[\s;&|(/])(mv|rm|rmdir|ln)\s|>>")
 _MAX_COMMAND_CHARS = 200
-_MAX_LOCK_BYTES = 256
 _NAMING = CREATIONS | {Effect.WRITE, Effect.RENAME}
-
-
-class _Suspension(ThreadLocal):
-    """Lets one thread's calls through: those inside an intercepted call, and Keepstep's own."""
-
-    depth = 0
-
-    def __enter__(self) -> None:
-        self.depth += 1
-
-    def __exit__(self, *error: object) -> None:
-        self.depth -= 1
 
 
 class _OpenFile(NamedTuple):
     file: weakref.ref[Any]
     path: str
-
-
-class _RawWriter:
-    """Stands for the `write` of the raw file under `file`.
-
-    Unlike that method, `write` is Python code, in which a signal handler can raise after the bytes are in the file.
-    The file's buffer takes that for a failed write, and offers the same bytes again.
-    """
-
-    def __init__(self, file: Any, write: Callable[[Any], int]) -> None:
-        raw = _raw(file)
-        self._raw = weakref.ref(raw)
-        self._write = write
-        self._is_buffered = file is not raw and raw.seekable()
-        self._unacknowledged = b""
-
-    def __call__(self, data: Any) -> int:
-        written, self._unacknowledged = self._unacknowledged, b""
-        if written and bytes(data).startswith(written):
-            return len(written)
-        raw: Any = self._raw()
-        position = raw.tell() if self._is_buffered else None
-        try:
-            return self._write(data)
-        except BaseException:
-            if self._is_buffered and raw.tell() != position:
-                self._unacknowledged = bytes(data)
-            raise
-
-
-#: A handler that raises in here can also keep a write from the undo log.
-WRITING_CODE = frozenset({_RawWriter.__call__.__code__})
 
 
 class Interceptor:
@@ -117,9 +67,7 @@ class Interceptor:
         forgive: Asked whether the removal of a missing file may succeed.
         on_change: These get the path of each file that a journaled call writes, replaces or removes.
         on_read: Gets the argument of each `open` for reading in a segment.
-        undo_log: In a job with checkpoints, also gets each change that really happens.
         make_room: Gets the path of an existing file before the script fails to create it.
-        meetings: The number of meetings of all ranks in the running segment. See peers.py.
     """
 
     def __init__(self) -> None:
@@ -129,19 +77,17 @@ class Interceptor:
         self.forgive: Callable[[str], bool] = lambda path: False
         self.on_change: list[Callable[[str], None]] = []
         self.on_read: Callable[[object], None] = lambda given: None
-        self.undo_log: UndoLog | None = None
         self.make_room: Callable[[str], None] | None = None
-        self.segment_count = 0
-        self.meetings = 0
-        self.suspended = _Suspension()
+        self.suspended = Suspension()
         self._thread = threading.main_thread().ident
-        # Guards the journal, the replay and `_appending`. It is not held during a call that may take long.
+        # Guards the journal and the replay. It is not held during a call that may take long.
         self._lock = threading.RLock()
-        self._appending: list[_OpenFile] = []
-        self._writing: list[_OpenFile] = []  # open only for writing, and only with an undo log
         self._diverted: list[_OpenFile] = []  # opened by a replay under another name
         self._reads: Patches | None = None
         self._timestamps = Timestamps()  # of the main thread
+        tracker.install()  # below these patches
+        tracker.is_journaled = self._has_journal
+        tracker.on_append = self._append
         patches = self._patches = Patches()
         for name, effect in (("remove", Effect.REMOVE), ("unlink", Effect.REMOVE), ("rmdir", Effect.RMDIR)):
             patches.function(os, name, functools.partial(self._with_path, effect))
@@ -182,12 +128,15 @@ class Interceptor:
         self._patches.spread()
 
     def _stop(self) -> None:
-        self.writer = self.replay = self.on_other_thread = self.undo_log = None
+        self.writer = self.replay = self.on_other_thread = None
         self._lock = threading.RLock()  # its holder may not exist in this child
 
     def is_journaled(self) -> bool:
         """Return whether the calling thread's changes go into the journal now."""
-        return self.writer is not None and not self.suspended.depth and self._is_repeated_thread()
+        return not self.suspended.depth and self._has_journal()
+
+    def _has_journal(self) -> bool:
+        return self.writer is not None and self._is_repeated_thread()
 
     def _is_repeated_thread(self) -> bool:
         """Whether a replacement would repeat what the calling thread does."""
@@ -202,109 +151,43 @@ class Interceptor:
     def _locate(self, path: Any, dir_fd: int | None = None, *, follow: bool = False) -> str | None:
         """Return the canonical form of a path argument, or None if the journal does not cover it."""
         with self.suspended:
+            if (text := coverage.locate(path, dir_fd)) is None:
+                return None
             try:
-                text = os.fsdecode(file_api.without_buffer(path))
-                if not text or text.startswith(("/dev/std", "/dev/fd/", "/proc/")):
-                    return None
-                if dir_fd is not None:
-                    text = os.path.join(posix.readlink(f"/proc/self/fd/{dir_fd}"), text)
-                text = paths.canonical(text)
                 if follow and self.replay is not None:
                     text = self.replay.resolve(text)
                 elif follow and paths.link_target(text) is not None:
                     text = os.path.realpath(text)
-            except (OSError, TypeError, ValueError):  # the call itself reports it
+            except OSError:  # the call itself reports it
                 return None
-            return text if covers(text) else None
+            return text if coverage.covers(text) else None
 
     # ---- segments -------------------------------------------------------------------------------
 
     def begin_segment(self, writer: Callable[[], JournalWriter]) -> None:
         """Journal from now on."""
-        self.segment_count += 1
         self.writer = writer
-        for opened in self._appending:
-            self._count_writes(opened)
-        # A file that the segment itself opens is new or empty, so only its later writes matter to a resume.
-        self._writing = [opened for opened in self._writing if self._follow_position(opened)]
 
     def end_segment(self) -> None:
-        """Stop journaling, and leave nothing in the script's objects that a snapshot would find."""
-        for opened in (*self._appending, *self._writing):
-            self._release(opened)
+        """Stop journaling, once the segment's rows are in their files."""
+        tracker.end_step()
         with self._lock:
             self.writer = None
             self._timestamps = Timestamps()
 
     def count_meeting(self) -> None:
         """Call when the script starts a collective on the host, in which all ranks take part."""
-        self.meetings += 1
+        tracker.meetings += 1
         if (replay := self.replay) is not None:
             with self._lock:
-                replay.show_peer_operations(self.meetings)
-
-    @contextlib.contextmanager
-    def interrupted(self, writer: Callable[[], JournalWriter]) -> Iterator[None]:
-        """Journal a signal handler into `writer`, if it interrupts a commit point or an intercepted call.
-
-        After an exception at a commit point, journaling goes on for the code that handles it.
-        """
-        if self.is_journaled():
-            yield
-            return
-        depth = self.suspended.depth
-        earlier = self.writer
-        self.suspended.depth = 0
-        self.begin_segment(writer)
-        try:
-            yield
-        finally:
-            self.suspended.depth = depth
-            self.writer = earlier or writer
-        if earlier is None:
-            self.end_segment()
+                replay.show_peer_operations(tracker.meetings)
 
     def note_open_logs(self) -> None:
         """At a commit point, tell the output tracker about the open files that a snapshot may not hold."""
-        streams = [getattr(handler, "stream", None) for handler in live_file_handlers()]
-        for file in (*streams, *(opened.file() for opened in self._appending)):
-            with contextlib.suppress(OSError, ValueError):  # a pipe, or closed by another thread
-                if (raw := _raw(file)) is not None and _is_output(raw.fileno()):
-                    output_tracker.note_descriptor(raw.fileno(), raw.tell())
-
-    def watch(self, file: Any, path: str) -> None:
-        """Journal the writes to a file that is open for appending, for as long as it is."""
-        opened = _OpenFile(weakref.ref(file), path)
-        with self._lock:
-            still_open = [other for other in self._appending if _raw(other.file()) is not None]
-            self._appending = [*still_open, opened]
-            if self.writer is not None:
-                self._count_writes(opened)
-
-    def watch_position(self, file: Any, path: str) -> None:
-        """From the next segment on, tell the undo log about the writes to a file that is not open for appending."""
-        if self.undo_log is not None and not file.readable() and file.seekable():
-            with self._lock:
-                still_open = [other for other in self._writing if _raw(other.file()) is not None]
-                self._writing = [*still_open, _OpenFile(weakref.ref(file), path)]
-
-    def _follow_position(self, opened: _OpenFile) -> bool:
-        if (raw := _raw(file := opened.file())) is None:
-            return False
-        with contextlib.suppress(OSError):  # the script has closed its descriptor
-            raw.write = _RawWriter(file, functools.partial(self._continue, weakref.ref(raw), [raw.tell()]))
-        return True
-
-    def _count_writes(self, opened: _OpenFile) -> None:
-        if (raw := _raw(file := opened.file())) is not None:
-            raw.write = _RawWriter(file, functools.partial(self._append, weakref.ref(raw), opened.path))
-
-    def _release(self, opened: _OpenFile) -> None:
-        if (raw := _raw(file := opened.file())) is None:
-            return
-        with contextlib.suppress(OSError, ValueError):  # the script's next write reports it
-            file.flush()  # type: ignore[union-attr]
-        vars(raw).pop("write", None)
+        for file in tracker.open_files():
+            with contextlib.suppress(OSError, ValueError):  # closed by another thread
+                if is_appending(descriptor := file.fileno()) or file in map(_stream_of, live_file_handlers()):
+                    output_tracker.note_descriptor(descriptor, raw_of(file).tell())
 
     # ---- changes --------------------------------------------------------------------------------
 
@@ -356,73 +239,33 @@ class Interceptor:
         with file_api.named(src, dst):
             self._change(Effect.LINK, path, "", functools.partial(original, src, dst, *args, **options))
 
-    def _append(self, raw: weakref.ref[io.FileIO], path: str, data: Any) -> Any:
-        original = functools.partial(self._write, raw, data)
-        if not self.is_journaled():
+    def _append(self, descriptor: int, data: memoryview, write: Callable[[], int]) -> int:
+        if not self._has_journal():
+            return write()
+
+        def original() -> int:
+            count = write()
+            with self._lock:
+                if self.writer is not None:
+                    output_tracker.note_append(descriptor, data[:count])
+            return count
+
+        if self.suspended.depth:  # as within a log record
             return original()
         # Tasks may append to one file in another order in a replacement, so their writes are matched by task.
         task = tasks.current()
         origin = "" if task is None else task.name
         # The file's size tells whether an append took place, so no other may come between its entry and its write.
         with self._lock:
-            view = _bytes_of(data)
-            return self._change(Effect.APPEND, path, origin, original, len(view), view)
-
-    def _write(self, reference: weakref.ref[Any], data: Any) -> int:
-        raw: Any = reference()
-        count = io.FileIO.write(raw, data)
-        if self._is_repeated_thread():
-            with self._lock:
-                if self.writer is not None:
-                    output_tracker.note_append(raw.fileno(), _bytes_of(data)[:count])
-        if (log := self.undo_log) is not None and count:
-            with contextlib.suppress(OSError):  # it has no position, as with a log into a pipe
-                # Only now is the offset known, because other ranks may append too.
-                head = head_of(_bytes_of(data)[:count])
-                log.note_write(LoggedEffect.APPEND, _path_of(raw), raw.tell() - count, count, head)
-        return count
-
-    def _continue(self, reference: weakref.ref[Any], position: list[int], data: Any) -> int:
-        """Write to a file of `watch_position`. `position` holds the end of the last write, or -1 after a `seek`."""
-        raw: Any = reference()
-        count = io.FileIO.write(raw, data)
-        if (log := self.undo_log) is None or not count or position[0] < 0:
-            return count
-        with contextlib.suppress(OSError):
-            # A resume does not repeat what a thread has begun before the checkpoint, such as a save.
-            if raw.tell() - count == position[0] and self._is_repeated_thread():
-                head = head_of(_bytes_of(data)[:count])
-                log.note_write(LoggedEffect.WRITE, _path_of(raw), position[0], count, head)
-                position[0] += count
-            else:
-                log.note(LoggedEffect.REWRITE, _path_of(raw))
-                position[0] = -1
-        return count
+            path = self._names.get(descriptor) or coverage.path_of(descriptor)
+            return int(self._change(Effect.APPEND, path, origin, original, len(data), data))
 
     def _log(self, original: Any, handler: logging.FileHandler, record: logging.LogRecord) -> Any:
         if not self.is_journaled() or (path := self._locate(handler.baseFilename, follow=True)) is None:
             return original(handler, record)
         # Only one of the two processes may log a line such as a warning, so records are matched by their origin.
         origin = f"{record.filename}:{record.lineno}"
-        raw = _raw(getattr(handler, "stream", None))
-        attributes = {} if raw is None or "write" in vars(raw) else vars(raw)
-        if raw is not None:
-            attributes["write"] = _RawWriter(handler.stream, functools.partial(self._write, weakref.ref(raw)))
-        log = self.undo_log
-        before = FileState.of(path) if log is not None and raw is None else None
-        try:
-            return self._change(Effect.LOG, path, origin, functools.partial(original, handler, record), True)
-        except BaseException:
-            with contextlib.suppress(OSError, ValueError):
-                handler.flush()  # while the `_RawWriter` still knows what has been written
-            raise
-        finally:
-            attributes.pop("write", None)
-            # What a handler does to its files within a record is not intercepted.
-            if log is not None and raw is None:
-                _note_opened_log(log, path, before)
-            elif log is not None and raw.closed:
-                log.note(LoggedEffect.UNRECORDED, target=f"{path} was rotated")
+        return self._change(Effect.LOG, path, origin, functools.partial(original, handler, record), True)
 
     def _change(
         self,
@@ -447,8 +290,6 @@ class Interceptor:
                 paths.status(path)
             ):
                 return original()  # it fails, as in `makedirs(exist_ok=True)`
-            if self.undo_log is not None and effect not in APPENDS:
-                original = functools.partial(_with_undo_log, self.undo_log, effect, path, target, original)
             return self._journal(effect, path, target, original, data)
 
     def _before_creation(self, path: str) -> None:
@@ -494,7 +335,7 @@ class Interceptor:
             if effect in _NAMING:
                 self.writer().add_timestamps(self._timestamps.within(f"{path}\0{target}"))
             # A task runs beside the main thread, so other ranks may wait for its files before they come to a meeting.
-            meetings = self.meetings if tasks.current() is None else 0
+            meetings = tracker.meetings if tasks.current() is None else 0
             return self.writer().announce(effect, path, target, data, meetings)
 
     def _conclude(self, position: int, error: int) -> None:
@@ -539,7 +380,7 @@ class Interceptor:
             return original(file, mode, *args, **kwargs)
 
         def opener(name: Any, flags: int) -> int:
-            return int(self._open_at(path, flags, lambda at, flags: posix.open(at or name, flags, 0o666)))
+            return int(self._open_at(path, flags, functools.partial(_open_descriptor, name)))
 
         with file_api.named(file):
             opened = original(file, mode, *args, **kwargs | {"opener": opener})
@@ -548,10 +389,6 @@ class Interceptor:
         return opened
 
     def _follow(self, opened: Any, path: str, *, appends: bool) -> None:
-        if appends:
-            self.watch(opened, path)
-        else:
-            self.watch_position(opened, path)
         if (replay := self._replay_in_force()) is None:
             return
         with self.suspended, contextlib.suppress(OSError):
@@ -569,15 +406,8 @@ class Interceptor:
         follow = not flags & (os.O_NOFOLLOW | os.O_EXCL)
         if (found := self._locate(path, options.get("dir_fd"), follow=follow)) is None or _is_special(found):
             return original(path, flags, mode, **options)
-        # Writes to a descriptor are not seen, so they count as changes in place.
-        appends = flags & os.O_APPEND
         with file_api.named(path):
-            return self._open_at(
-                found,
-                flags & ~appends,
-                lambda at, flags: original(at or path, flags | appends, mode, **options),
-                appends_unseen=bool(appends),
-            )
+            return self._open_at(found, flags, lambda at, flags: original(at or path, flags, mode, **options))
 
     def _call_native(self, given: str, flags: int, original: Callable[[str | None], Any]) -> Any:
         idle = self.replay is None and not self.is_journaled()
@@ -585,14 +415,7 @@ class Interceptor:
             return original(None)
         return self._open_at(path, flags, lambda at, flags: original(at))
 
-    def _open_at(
-        self,
-        path: str,
-        flags: int,
-        original: Callable[[str | None, int], Any],
-        *,
-        appends_unseen: bool = False,
-    ) -> Any:
+    def _open_at(self, path: str, flags: int, original: Callable[[str | None, int], Any]) -> Any:
         """Call `original` with the location of a file, or None for the script's own name, and the flags."""
         journaled, replay = self.is_journaled(), self.replay
         with self.suspended:
@@ -607,17 +430,10 @@ class Interceptor:
                 return original(None if repeated[0] == path else repeated[0], repeated[1])
             if journaled and flags & os.O_EXCL:
                 self._before_creation(path)
-            exists = (found := paths.status(path)) is not None
+            exists = paths.status(path) is not None
             fails = flags & os.O_EXCL if exists else not flags & os.O_CREAT
             if not journaled or fails or (effect := opening_effect(flags, exists=exists)) is None:
                 return original(None, flags)
-            if (log := self.undo_log) is not None:
-                if found is not None and appends_unseen and effect is Effect.UPDATE:
-                    log.note_write(
-                        LoggedEffect.APPEND, path, found.st_size, 0
-                    )  # a resume then names the file
-                else:
-                    log.note(LoggedEffect.REWRITE if exists else LoggedEffect.CREATE, path)
             return self._journal(effect, path, "", functools.partial(original, None, flags))
 
     # ---- a replay -------------------------------------------------------------------------------
@@ -646,7 +462,7 @@ class Interceptor:
         self._reads.remove()
         diverted, self._diverted = self._diverted, []
         for opened in diverted:
-            if (raw := _raw(file := opened.file())) is not None:
+            if (raw := raw_of(file := opened.file())) is not None:
                 with contextlib.suppress(OSError):
                     file.flush()  # type: ignore[union-attr]
                     _move_descriptor(raw.fileno(), opened.path)
@@ -713,81 +529,18 @@ class Interceptor:
         return original(path, *args, **options)
 
 
-def covers(path: str) -> bool:
-    """Whether changes of the file at a canonical path are journaled."""
-    if _IGNORED.search(path) or places.is_shared_with_job(path):
-        return False
-    # Other processes wait for a lock, so a replacement must really take it. A lock holds at most its owner's name.
-    if path.endswith(".lock"):
-        found = paths.status(path)
-        if found is None or not stat.S_ISREG(found.st_mode) or found.st_size <= _MAX_LOCK_BYTES:
-            return False
-    return not ("/wandb/" in f"{path}/" and callers.is_inside_library("wandb"))
+def _open_descriptor(name: Any, location: str | None, flags: int) -> int:
+    return int(tracker.open_with(location or name, flags, lambda: posix.open(location or name, flags, 0o666)))
 
 
-def _with_undo_log(log: UndoLog, effect: Effect, path: str, target: str, original: Callable[[], Any]) -> Any:
-    """Make a change of a name. It is logged beforehand only if a wrong entry does no harm, or if it takes long."""
-    if effect is Effect.MKDIR and callers.tolerates_existing_file():
-        log.note(LoggedEffect.ENSURE, path)
-        return original()
-    if effect in CREATIONS or effect is Effect.RMTREE:
-        log.note(LoggedEffect.CREATE if effect in CREATIONS else LoggedEffect.REMOVE, path)
-        return original()
-    if effect is not Effect.RENAME:
-        result = original()
-        log.note(LoggedEffect.REMOVE, path)
-        return result
-    state = FileState.of(path)
-    replaces = paths.status(target) is not None
-    result = original()
-    if state is None or path == target or not covers(path):  # it comes from a library's cache, for example
-        log.note(LoggedEffect.REWRITE if replaces else LoggedEffect.CREATE, target)
-        return result
-    if replaces:
-        log.note(LoggedEffect.REMOVE, target)
-    log.note_rename(path, target, state)
-    return result
-
-
-def _note_opened_log(log: UndoLog, path: str, before: FileState | None) -> None:
-    """Log the record with which a handler has opened its file."""
-    if (after := FileState.of(path)) is None or after == before:
-        return
-    if before is None:
-        log.note(LoggedEffect.CREATE, path)
-    elif after.size_bytes > before.size_bytes:
-        log.note_write(LoggedEffect.APPEND, path, before.size_bytes, after.size_bytes - before.size_bytes)
-
-
-def _path_of(raw: io.FileIO) -> str:
-    """Return the name that an open file has now."""
-    return posix.readlink(f"/proc/self/fd/{raw.fileno()}")
-
-
-def _is_output(descriptor: int) -> bool:
-    path = posix.readlink(f"/proc/self/fd/{descriptor}")
-    return output_tracker.mounts.is_shared(path) and covers(path)
-
-
-def _bytes_of(data: Any) -> memoryview:
-    view = memoryview(data)
-    return view.cast("B") if view.nbytes and view.c_contiguous else memoryview(b"")
+def _stream_of(handler: logging.FileHandler) -> Any:
+    return getattr(handler, "stream", None)
 
 
 def _is_special(path: str) -> bool:
     """Whether `path` is a pipe or a device, on which a call may block."""
     found = paths.status(path)
     return found is not None and not (stat.S_ISREG(found.st_mode) or stat.S_ISDIR(found.st_mode))
-
-
-def _raw(file: Any) -> Any:
-    """Return the `FileIO` under a file object, or None if it is closed or gone."""
-    with contextlib.suppress(ValueError):  # detached
-        file = getattr(file, "buffer", file)
-        file = getattr(file, "raw", file)
-        if isinstance(file, io.FileIO) and not file.closed:
-            return file
-    return None
 
 
 def _move_descriptor(descriptor: int, path: str) -> None:
@@ -815,6 +568,8 @@ def installed() -> Interceptor | None:
     return _interceptor
 
 
-def bypassed() -> contextlib.AbstractContextManager[None]:
-    """Return a context in which the calling thread sees the real files, also during a replay."""
-    return contextlib.nullcontext() if _interceptor is None else _interceptor.suspended
+@contextlib.contextmanager
+def bypassed() -> Iterator[None]:
+    """Let the calling thread see the real files, also during a replay, and keep its changes out of both logs."""
+    with tracker.suspended, contextlib.nullcontext() if _interceptor is None else _interceptor.suspended:
+        yield

@@ -11,7 +11,7 @@ import re
 import stat
 from collections.abc import Iterator, Sequence
 
-from keepstep.transparent.journal import storage
+from keepstep.transparent.undo import storage
 from keepstep.transparent.journal.operations import (
     NOT_REPLAYED,
     Effect,

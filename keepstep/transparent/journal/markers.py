@@ -12,14 +12,12 @@ import os
 import stat
 from collections.abc import Callable
 
-from keepstep.transparent.journal import callers
-from keepstep.transparent.journal.operations import NEED_PATH, Effect, FileOperation, FileState
-from keepstep.transparent.journal.past import lineage
+from keepstep.transparent.undo import callers
+from keepstep.transparent.journal.operations import NEED_PATH, Effect, FileOperation
+from keepstep.transparent.undo.coverage import lineage
 from keepstep.transparent.sandbox import checkpoints, paths
 from keepstep.transparent.sandbox.originals import posix
 
-MAX_MARKER_BYTES = 256
-_TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".log")
 # These look at a file that the script is about to write, but do the same whether or not it exists.
 _INDIFFERENT_FUNCTIONS = (
     "shutil.copy",
@@ -37,6 +35,7 @@ class MarkerFiles:
         operations: The lost rank's successful operations.
         inherited: The marker files of the workers that this rank has lost earlier in the segment.
         on_found: Gets the path of each marker because of which the script may have skipped code.
+        was_struck: That of `RecentChanges`. Only empty files are markers then.
 
     Attributes:
         unrepeated: The lost rank's markers and their new directories, until the replacement repeats an operation on them.
@@ -44,9 +43,9 @@ class MarkerFiles:
     """
 
     def __init__(
-        self, operations: list[FileOperation], inherited: set[str], on_found: Callable[[str], None]
+        self, operations: list[FileOperation], inherited: set[str], on_found: Callable[[str], None], *, was_struck: bool
     ) -> None:
-        self.unrepeated = _find_markers(operations)
+        self.unrepeated = _find_markers(operations, was_struck=was_struck)
         self.unwritten = inherited | {path for path in self.unrepeated if not paths.is_directory(path)}
         self._on_found = on_found
 
@@ -87,10 +86,10 @@ def may_be_signal(operation: FileOperation) -> bool:
         or not stat.S_ISREG(before.mode)
     ):
         return False
-    return before.size_bytes <= MAX_MARKER_BYTES and not operation.path.endswith(checkpoints.SUFFIXES)
+    return before.size_bytes <= checkpoints.MAX_MARKER_BYTES and not operation.path.endswith(checkpoints.SUFFIXES)
 
 
-def _find_markers(operations: list[FileOperation]) -> set[str]:
+def _find_markers(operations: list[FileOperation], *, was_struck: bool) -> set[str]:
     """Return each new empty file, and a short one that was written last. Checkpoints and tables are no markers."""
     changes = [operation for operation in operations if operation.effect is not Effect.LOG]
     moved = {
@@ -102,14 +101,8 @@ def _find_markers(operations: list[FileOperation]) -> set[str]:
         is_new = change.effect is Effect.WRITE and change.creates_file
         if not (is_new or change.effect is Effect.APPEND) or not moved.isdisjoint(lineage(path)):
             continue
-        state = FileState.of(path)
-        limit_bytes = MAX_MARKER_BYTES if path == changes[-1].path else 0
-        if state is None or state.size_bytes > limit_bytes:
-            continue
-        with contextlib.suppress(OSError):
-            is_note = path.endswith(".json") and checkpoints.is_complete(path)
-            if is_note or not (path.endswith(_TABLE_SUFFIXES) or checkpoints.is_checkpoint(path)):
-                found.add(path)
+        if checkpoints.may_be_marker(path, is_last=path == changes[-1].path and not was_struck):
+            found.add(path)
     # A new directory that holds only markers is one too.
     folders = {os.path.dirname(path) for path in found}
     folders -= {os.path.dirname(change.path) for change in changes if change.path not in found}

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from keepstep.transparent.journal.storage import AppendedTail
+from keepstep.transparent.undo.storage import AppendedTail
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.originals import files, posix
 

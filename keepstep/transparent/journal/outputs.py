@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from keepstep.transparent.journal.operations import APPENDS, NEED_PATH, Effect
-from keepstep.transparent.journal.storage import AppendedTail, MountTable
+from keepstep.transparent.undo.storage import AppendedTail, MountTable
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.history import agent_start_ns, host_identity
 from keepstep.transparent.sandbox.originals import posix

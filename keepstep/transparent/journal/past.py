@@ -6,12 +6,13 @@ import bisect
 import collections
 import contextlib
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from keepstep.transparent.journal.operations import APPENDS, Effect, FileOperation, FileState
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.originals import posix
+from keepstep.transparent.undo.coverage import lineage
 
 
 class Fate(NamedTuple):
@@ -100,10 +101,3 @@ class PastFiles:
             for name in dict.fromkeys(real + self._names)
             if name and (name not in involved or self.fate(os.path.join(folder, name)).state is not None)
         ]
-
-
-def lineage(path: str) -> Iterator[str]:
-    """Yield a canonical path and the directories above it, except the root."""
-    while len(path) > 1:
-        yield path
-        path = os.path.dirname(path)

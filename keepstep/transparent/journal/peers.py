@@ -17,7 +17,7 @@ from keepstep.transparent.journal.operations import (
     FileOperation,
     SegmentJournal,
 )
-from keepstep.transparent.journal.storage import MountTable
+from keepstep.transparent.undo.storage import MountTable
 from keepstep.transparent.sandbox.history import host_identity
 
 # One of the first ranks tidies up the files in nearly every script, and all others may be replacements that ask.

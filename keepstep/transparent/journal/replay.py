@@ -12,7 +12,6 @@ import contextlib
 import errno
 import itertools
 import os
-import re
 import shutil
 import stat
 import tempfile
@@ -20,7 +19,12 @@ from collections.abc import Callable, Sequence
 
 from keepstep.inputs.cache_paths import is_cache
 from keepstep.system.mounts import MAX_LINKS
-from keepstep.transparent.journal import callers, peers, storage
+from keepstep.transparent.journal import peers
+from keepstep.transparent.undo import callers, storage
+from keepstep.transparent.undo.coverage import is_temporary, lineage
+from keepstep.transparent.undo.file_undo import contents_of, has_link
+from keepstep.transparent.undo.past_changes import RankChanges
+from keepstep.transparent.undo.recent_changes import RecentChanges
 from keepstep.transparent.journal.markers import MarkerFiles, may_be_signal
 from keepstep.transparent.journal.operations import (
     APPENDS,
@@ -34,13 +38,12 @@ from keepstep.transparent.journal.operations import (
     FileState,
     SegmentJournal,
 )
-from keepstep.transparent.journal.past import Fate, PastFiles, lineage
+from keepstep.transparent.journal.past import Fate, PastFiles
 from keepstep.transparent.sandbox import kernel, paths
 from keepstep.transparent.sandbox.history import host_identity
 from keepstep.transparent.sandbox.originals import files, posix
 
 _PAGE_BYTES = 4096
-_TEMPORARY_NAME = re.compile(r"tmp|temp(?![a-z])|temporary|\.part|\.incomplete|^\.|~$", re.IGNORECASE)
 
 FULL = f"the lost rank made more than {LIMITS_TEXT}, since its last step, and the later ones happen twice"
 
@@ -53,6 +56,7 @@ class FileReplay:
         report: Gets each reason why the result may differ from that of an undisturbed run.
         on_marker: Gets the path of each marker because of which the script may have skipped code.
         peer_operations: Those of other ranks, which stay hidden until `show_peer_operations`.
+        lost: What the lost rank's undo log has about the segment.
     """
 
     def __init__(
@@ -61,7 +65,10 @@ class FileReplay:
         report: Callable[[str], None],
         on_marker: Callable[[str], None],
         peer_operations: Sequence[FileOperation] = (),
+        lost: RecentChanges | None = None,
     ) -> None:
+        lost = lost or RecentChanges(RankChanges(""))
+        self._versions = {(change.path, *change.identity[:3]): change for change in reversed(lost.found.changes)}
         self._hidden = collections.deque(peer_operations)
         self.timestamps = journal.timestamps
         self._report = report
@@ -73,7 +80,7 @@ class FileReplay:
             key = (operation.effect, operation.path, operation.target)
             self._unrepeated.setdefault(key, collections.deque()).append(operation)
         done = [operation for operation in operations if not operation.error]
-        self._markers = MarkerFiles(done, journal.markers, on_marker)
+        self._markers = MarkerFiles(done, journal.markers, on_marker, was_struck=lost.was_struck)
         # The same step may have killed two workers, because the second did not see what the first had done.
         self._exposed = done[-1] if done and journal.stalled and may_be_signal(done[-1]) else None
         pending = [
@@ -212,15 +219,22 @@ class FileReplay:
         if fate.destroyer is None and not fate.changed:
             return fate.path
         kept = None if fate.destroyer is None else fate.destroyer.before.get(fate.path)
-        if fate.destroyer is not None and (kept is None or kept.contents is None):
+        # The journal keeps only small files. The undo log may have a larger one.
+        version = kept and self._versions.get((fate.path, kept.inode, kept.size_bytes, kept.modified_ns))
+        contents = base64.b64decode(kept.contents) if kept and kept.contents is not None else None
+        contents = contents_of(version) if version and contents is None else contents
+        source = version.version if version and has_link(version) else fate.path
+        if fate.destroyer is not None and contents is None and source == fate.path:
             self._report(f"the script reads {path}, which has been replaced or removed since the last step")
             return fate.path
+        if contents is None and source != fate.path and posix.lstat(source).st_size == state.size_bytes:
+            return source
         copy = self._new_copy(path)
-        if kept and kept.contents is not None:
+        if contents is not None:
             with files.open(copy, "wb") as file:
-                file.write(base64.b64decode(kept.contents))
+                file.write(contents)
         else:
-            paths.copy_file(fate.path, copy)
+            paths.copy_file(source, copy)
         posix.truncate(copy, state.size_bytes)  # without the pending appends
         return copy
 
@@ -394,14 +408,6 @@ class FileReplay:
             own for own in self._own.copy() if os.path.dirname(own) == folder and is_temporary(own)
         ]
         return bool(counterparts) and all(self._own[own] or paths.status(own) is None for own in counterparts)
-
-
-def is_temporary(path: str) -> bool:
-    """Whether a canonical path has the name of a temporary file, or is in the system's directory for those."""
-    folder, name = os.path.split(path)
-    if is_cache(name, of_tool=True):  # `.cache` is hidden, but stays
-        return False
-    return bool(_TEMPORARY_NAME.search(name)) or folder == os.path.realpath(tempfile.gettempdir())
 
 
 def opening_effect(flags: int, *, exists: bool) -> Effect | None:

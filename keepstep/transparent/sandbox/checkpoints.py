@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+import stat
 import struct
 
-from keepstep.transparent.sandbox.originals import files
+from keepstep.transparent.sandbox.originals import files, posix
 
 SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".tar", ".safetensors", ".pkl", ".pickle", ".npz", ".json")
+MAX_MARKER_BYTES = 256
+_TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".log")
 _ZIP_START, _ZIP_END, _ZIP_END_BYTES = b"PK\x03\x04", b"PK\x05\x06", 22
 _MAX_JSON_BYTES = 16 << 20
 _MAX_HEADER_BYTES = 100_000_000  # the limit of the safetensors format
@@ -20,6 +24,16 @@ def is_checkpoint(path: str) -> bool:
         return True
     with files.open(path, "rb") as file:
         return file.read(4) == _ZIP_START
+
+
+def may_be_marker(path: str, *, is_last: bool) -> bool:
+    """Whether a file is empty, or short and the last that a lost rank has written. Checkpoints and tables are not."""
+    with contextlib.suppress(OSError):
+        found = posix.lstat(path)
+        if stat.S_ISREG(found.st_mode) and found.st_size <= (MAX_MARKER_BYTES if is_last else 0):
+            is_note = path.endswith(".json") and is_complete(path)
+            return is_note or not (path.endswith(_TABLE_SUFFIXES) or is_checkpoint(path))
+    return False
 
 
 def is_numbered(path: str) -> bool:

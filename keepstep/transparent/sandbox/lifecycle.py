@@ -86,12 +86,15 @@ class _Sandbox:
         self.history_loaded = True
         process_inputs().load(history)
 
+    def exempting_thread(self) -> contextlib.AbstractContextManager[None]:
+        return self._hooks.exempting_thread() if self._hooks else contextlib.nullcontext()
+
     def start_outside(
         self, command: Sequence[str], cwd: str, options: dict[str, Any]
     ) -> subprocess.Popen[bytes]:
         self._children.exempt_threads.add(threading.get_ident())
         try:
-            with self._hooks.exempting_programs() if self._hooks else contextlib.nullcontext():
+            with self.exempting_thread():
                 return subprocess.Popen(command, cwd=cwd, **options)
         finally:
             self._children.exempt_threads.discard(threading.get_ident())
@@ -384,6 +387,11 @@ def start_outside(command: Sequence[str], *, cwd: str, **options: Any) -> subpro
     if _current is None:
         return subprocess.Popen(command, cwd=cwd, **options)
     return _current.start_outside(command, cwd, options)
+
+
+def real_files_for_native_code() -> contextlib.AbstractContextManager[None]:
+    """Return a context in which the calling thread's native code works outside the sandbox."""
+    return contextlib.nullcontext() if _current is None else _current.exempting_thread()
 
 
 def before_leaving(callback: Callable[[], None]) -> None:

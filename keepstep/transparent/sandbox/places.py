@@ -120,6 +120,12 @@ def is_shared_with_job(path: str) -> bool:
     return bool(_KERNEL.match(path)) or any(paths.within(path, folder) for folder in folders)
 
 
+def shared_folders() -> tuple[str, ...]:
+    """Return the directories of `is_shared_with_job`, for native code."""
+    own, temporary, directory = _own_folders()
+    return (*own, *_caches(temporary, directory))
+
+
 @functools.cache
 def _own_folders() -> tuple[tuple[str, ...], str, str]:
     """Return Keepstep's directories, the system's temporary one, and the working directory at the first call."""

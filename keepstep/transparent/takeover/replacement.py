@@ -17,7 +17,7 @@ from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
 from keepstep.transparent.external import takeovers
 from keepstep.transparent.journal.lost_output import why_output_is_lost
 from keepstep.transparent.journal.operations import SegmentJournal
-from keepstep.transparent.journal.rows import undo_changes
+from keepstep.transparent.undo.rows import undo_changes
 from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import RestoreError, list_reasons

@@ -17,7 +17,7 @@ from typing import Any
 from keepstep.transparent import notices
 from keepstep.transparent.journal import interception, rows
 from keepstep.transparent.journal.operations import Effect
-from keepstep.transparent.journal.rows import MAX_ROW_BYTES, ROWID, RowChange, TableShape, quoted
+from keepstep.transparent.undo.rows import MAX_ROW_BYTES, ROWID, RowChange, TableShape, quoted
 
 MAX_COLUMNS = 120  # SQLite passes at most 127 arguments to a function
 MAX_ROWS = 10_000  # of one connection in one segment

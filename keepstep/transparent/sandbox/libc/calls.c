@@ -48,7 +48,9 @@ static int any_renameat2(int old_at, const char *old, int new_at, const char *ne
 /* The seccomp filter also knows which files are hidden, so a program that has it leaves its changes to it. */
 bool filter_handles_writes;
 
-static bool contains(const char *path) { return state->is_active && !filter_handles_writes && path && *path; }
+static bool is_sandboxed(void) { return state->is_active && state->exempt_thread != pthread_self(); }
+
+static bool contains(const char *path) { return is_sandboxed() && !filter_handles_writes && path && *path; }
 
 /* Prefer the caller's spelling, for which the kernel has its own rules and errors. */
 static const char *spelled(const struct entry *entry, const char *path, const char *location) {
@@ -64,7 +66,7 @@ static bool writes(int flags) { return flags & (O_ACCMODE | O_CREAT | O_TRUNC) &
 
 static const char *to_read(struct entry *entry, int directory, const char *path, bool follow) {
     int code = errno;
-    if (state->is_active && path && *path && find(entry, directory, path, follow)) {
+    if (is_sandboxed() && path && *path && find(entry, directory, path, follow)) {
         path = spelled(entry, path, location_of(entry));
         ssize_t length = entry->is_alias && !follow ? readlink(strdupa(path), entry->copy, PATH_MAX - 1) : 0;
         if (length > 0) entry->copy[length] = 0;
@@ -138,7 +140,7 @@ SAME(creat, (text path, mode_t mode), open(path, O_WRONLY | O_CREAT | O_TRUNC, m
 static int flags_of(text mode) {
     size_t length = strcspn(mode, ",");
     if (*mode == 'r') return memchr(mode, '+', length) ? O_RDWR : O_RDONLY;
-    return O_WRONLY | O_CREAT | (*mode == 'w' ? O_TRUNC : 0) | (memchr(mode, 'x', length) ? O_EXCL : 0);
+    return O_WRONLY | O_CREAT | (*mode == 'w' ? O_TRUNC : O_APPEND) | (memchr(mode, 'x', length) ? O_EXCL : 0);
 }
 
 static FILE *hook_fopen(text path, text mode) {
@@ -353,7 +355,7 @@ static int hook_connect(int socket, void *address, socklen_t size) { return use_
 
 /* Programs. Each gets this library through LD_PRELOAD. */
 
-static bool contains_programs(void) { return state->is_active && state->exempt_thread != pthread_self(); }
+static bool contains_programs(void) { return is_sandboxed() || active_hooks == recording_hooks; }
 
 struct launch {
     bool searches; /* in PATH */
@@ -375,6 +377,7 @@ static int launch(text path, char **words, char **variables, struct launch how) 
     if (!how.searches || strchr(path, '/')) path = to_read(&entry, AT_FDCWD, path, true);
     /* Another user cannot open the library, and the dynamic linker would complain. */
     if (faccessat(UNFILTERED, library_path, R_OK, 0)) return launch_as_given(path, words, variables, how);
+    if (!state->is_active && !suits_in_path(path)) return launch_as_given(path, words, variables, how);
     size_t count = 0;
     while (variables && variables[count]) count++;
     char *extended[count + 2];

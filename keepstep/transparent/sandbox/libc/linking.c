@@ -14,6 +14,7 @@ enum { JUMP_SLOT = R_AARCH64_JUMP_SLOT, GLOBAL_SLOT = R_AARCH64_GLOB_DAT };
 
 struct state *state;
 const char *library_path;
+struct hook *active_hooks;
 
 /* In the worker, file_api.py has translated the interpreter's paths already. */
 static bool is_worker;
@@ -93,7 +94,9 @@ static void patch_table(const struct dl_phdr_info *library, long table_tag, long
     const char *names = dynamic_table(library, DT_STRTAB);
     size_t count = dynamic_value(library, size_tag) / sizeof *table;
     bool is_interpreter = is_worker && is_part_of_python(library->dlpi_name);
-    struct hook *wanted = is_among(library->dlpi_name, DRIVER) ? driver_hooks : hooks;
+    bool is_driver = is_among(library->dlpi_name, DRIVER);
+    if (is_driver && active_hooks == recording_hooks) return;
+    struct hook *wanted = is_driver ? driver_hooks : active_hooks;
     for (size_t index = first; index < count; index++) {
         const Elf64_Sym *symbol = &symbols[ELF64_R_SYM(table[index].r_info)];
         struct hook *hook = symbol->st_name && !symbol->st_shndx ? hook_named(wanted, names + symbol->st_name) : NULL;
@@ -109,7 +112,7 @@ static void patch_table(const struct dl_phdr_info *library, long table_tag, long
 static bool defines_an_original(const struct dl_phdr_info *library) {
     for (int index = 0; index < library->dlpi_phnum; index++) {
         const Elf64_Phdr *segment = &library->dlpi_phdr[index];
-        for (struct hook *hook = hooks; segment->p_type == PT_LOAD && hook->name; hook++)
+        for (struct hook *hook = active_hooks; segment->p_type == PT_LOAD && hook->name; hook++)
             if ((uintptr_t)hook->original - (library->dlpi_addr + segment->p_vaddr) < segment->p_memsz) return true;
     }
     return false;
@@ -149,9 +152,9 @@ static __attribute__((noinline)) void patch_new_libraries(void) {
 
 /* Whoever loads a library calls dlsym before using it. ctypes and cffi also get the C library's functions here. */
 void *hook_dlsym(void *handle, const char *name) {
-    if (state->is_active) {
+    if (state->is_active || active_hooks == recording_hooks) {
         patch_new_libraries();
-        struct hook *hook = handle == RTLD_NEXT ? NULL : hook_named(hooks, name);
+        struct hook *hook = handle == RTLD_NEXT ? NULL : hook_named(active_hooks, name);
         if (hook && hook->original && dlsym(handle, name) == hook->original) return hook->replacement;
     }
     /* RTLD_NEXT and RTLD_DEFAULT depend on the caller, so this must compile to a jump. */
@@ -189,8 +192,13 @@ static __attribute__((constructor)) void start(void) {
     close(descriptor);
     if (state != MAP_FAILED && state->is_active) {
         filter_handles_writes = close(FILTER_PROBE) == 0;
-        find_originals(hooks);
+        active_hooks = hooks;
         find_originals(driver_hooks);
+    } else if (state != MAP_FAILED && !is_worker && start_recording()) {
+        active_hooks = recording_hooks;
+    }
+    if (active_hooks) {
+        find_originals(active_hooks);
         dlerror();
         patch_new_libraries();
     }

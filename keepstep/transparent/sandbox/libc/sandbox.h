@@ -1,4 +1,4 @@
-/* Declarations that the library's three files share. See README.md. */
+/* Declarations that the library's files share. See README.md. */
 #pragma once
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -23,12 +23,20 @@
 #define UNFILTERED (-0x6B01)
 #define FILTER_PROBE (-0x6B02)
 #define STATE_OFFSET (1 << 20)
+#define HEAD_BYTES 64
+#define MAX_COPY_BYTES (1 << 20)
+#define MAX_STEP_COPY_BYTES (16 << 20)
+#define HIDDEN_VERSIONS ".keepstep-versions-"
+#define STEP_VARIABLE "KEEPSTEP_CHANGE_STEP"
 
 /* The memory that the worker shares with its children. `_State` in hooks.py has the same layout. */
 struct state {
     volatile uint64_t is_active;
-    volatile uint64_t exempt_thread; /* starts programs outside the sandbox */
+    volatile uint64_t exempt_thread; /* works outside the sandbox, and so do its programs */
     volatile uint64_t shared_bytes;
+    char spool[PATH_MAX]; /* set for a rank's programs, which log their changes. No sandbox is active then. */
+    char versions[PATH_MAX];
+    char versions_mount[PATH_MAX];
     char root[PATH_MAX];
     char system_temporary[PATH_MAX];
     char temporary_names[PATH_MAX];
@@ -58,8 +66,16 @@ extern struct state *state;
 extern const char *library_path;
 extern struct hook hooks[];
 extern struct hook driver_hooks[];
+extern struct hook recording_hooks[];
+extern struct hook *active_hooks; /* `hooks`, `recording_hooks` or NULL */
 
 /* tree.c. Functions that fail set errno, and return false, NULL or -1. */
+bool starts_with(const char *text, const char *start);
+bool is_within(const char *path, const char *folder);
+bool exists(const char *path);
+bool read_link(const char *path, char *target);
+bool is_kernels(const char *path);
+const char *shared_folder(const char *path);
 const char *visible_path(const char *location);
 bool descriptor_path(int descriptor, char *path);
 bool find(struct entry *entry, int directory, const char *path, bool follow);
@@ -76,6 +92,10 @@ int end_listing(DIR *stream);
 
 /* calls.c */
 extern bool filter_handles_writes;
+
+/* record.c */
+bool start_recording(void);
+bool suits_in_path(const char *name);
 
 /* linking.c */
 void *hook_dlsym(void *handle, const char *name);

@@ -12,9 +12,9 @@ static bool fail(int code) {
     return false;
 }
 
-static bool starts_with(const char *text, const char *start) { return !strncmp(text, start, strlen(start)); }
+bool starts_with(const char *text, const char *start) { return !strncmp(text, start, strlen(start)); }
 
-static bool is_within(const char *path, const char *folder) {
+bool is_within(const char *path, const char *folder) {
     size_t length = strlen(folder);
     return !strncmp(path, folder, length) && (!path[length] || path[length] == '/');
 }
@@ -27,7 +27,7 @@ static mode_t mode_of(const char *path) {
     return fstatat(UNFILTERED, path, &status, AT_SYMLINK_NOFOLLOW) ? 0 : status.st_mode;
 }
 
-static bool read_link(const char *path, char *target) {
+bool read_link(const char *path, char *target) {
     ssize_t length = readlinkat(UNFILTERED, path, target, PATH_MAX - 1);
     if (length >= 0) target[length] = 0;
     return length >= 0;
@@ -44,7 +44,7 @@ static bool make_empty_file(const char *path) {
     return descriptor >= 0 && !close(descriptor);
 }
 
-static bool exists(const char *path) { return mode_of(path) != 0; }
+bool exists(const char *path) { return mode_of(path) != 0; }
 
 /* Apply `action` to the file that marks the entry with this place in the tree as deleted. */
 static bool with_marker(const char *copy, bool (*action)(const char *)) {
@@ -64,14 +64,14 @@ static bool with_temporary_name(const char *path, bool (*action)(const char *)) 
     return action(marker);
 }
 
-static const char *shared_folder(const char *path) {
+const char *shared_folder(const char *path) {
     const char *end = state->shared + __atomic_load_n(&state->shared_bytes, __ATOMIC_ACQUIRE);
     for (const char *folder = state->shared; folder < end; folder += strlen(folder) + 1)
         if (is_within(path, folder)) return folder;
     return NULL;
 }
 
-static bool is_kernels(const char *path) {
+bool is_kernels(const char *path) {
     if (starts_with(path, "/dev/shm/")) return false;
     return is_within(path, "/proc") || is_within(path, "/sys") || is_within(path, "/dev");
 }

@@ -14,7 +14,7 @@ import weakref
 from typing import Any, Protocol
 
 from keepstep.transparent.journal.outputs import output_tracker
-from keepstep.transparent.journal.storage import MountTable
+from keepstep.transparent.undo.storage import MountTable
 from keepstep.transparent.process import cpython
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.snapshot.rules import SnapshotRule, UncopyableError, register_rule

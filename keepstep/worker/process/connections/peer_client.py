@@ -52,6 +52,7 @@ class PeerDirectory:
         self._former_mirror_nodes: Mapping[int, str] = {}
         self._mirror_owners: Mapping[int, int] = {}
         self.mirrors_pending = True  # the controller has not decided yet which ranks are mirrored
+        self.fresh_since = 0  # the last generation that has started all ranks
 
     def note(self, announce: Announce) -> None:
         """Apply an announcement, even a repeated one for the same generation: an agent's port may have
@@ -63,6 +64,7 @@ class PeerDirectory:
             self._mirror_nodes, self.mirrors_pending = announce.mirrors, announce.mirrors_pending
             self._former_mirror_nodes = announce.former_mirrors
             self._mirror_owners = announce.mirror_owners
+            self.fresh_since = announce.generation.number if announce.generation.fresh else announce.fresh_since
 
     @property
     def has_mirrors(self) -> bool:

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from keepstep.transparent.journal import storage
+from keepstep.transparent.undo import storage
 from keepstep.transparent.journal.operations import Effect, FileOperation, SegmentJournal
 from keepstep.transparent.journal.replay import FileReplay
 from keepstep.transparent.sandbox.history import host_identity

@@ -1,19 +1,19 @@
 """`PostponedFiles`: an earlier run's files that stay in place until the resumed script is about to create them again.
 
-If the earlier run has removed the script's older saves, its newer ones are all that the script could restart from.
+If the script's older saves are gone for good, its newer ones are all that the script could restart from.
 So each is out of the way only for the step that created it. Must not import torch.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from keepstep.transparent.journal.set_aside import SetAside, newer_file
-from keepstep.transparent.journal.undo_log import JobPlace
+from keepstep.checkpoint.undo_log import JobPlace
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.originals import posix
+from keepstep.transparent.undo.set_aside import SetAside
 
 MAX_POSTPONED = 64
 
@@ -22,7 +22,6 @@ class PostponedFile(NamedTuple):
     """A file or directory that an earlier run has created after `step` committed steps.
 
     Attributes:
-        ended_ns: A newer file is no longer the earlier run's.
         returns: Whether it is put back unless the script creates it again, as a save on SIGTERM would not be.
         kept_at: Where it is while it is out of the way.
         has_returned: It has been put back, and moves again only if it would make the script fail.
@@ -30,7 +29,6 @@ class PostponedFile(NamedTuple):
 
     path: str
     step: int
-    ended_ns: int
     returns: bool
     kept_at: str | None = None
     has_returned: bool = False
@@ -79,9 +77,6 @@ class PostponedFiles:
         del self.files[file.path]
         if paths.status(file.path) is None:
             return
-        if (changed := newer_file(file.path, file.ended_ns)) is not None:
-            self._log(f"warning: the earlier run's {file.path} stays, because {changed} has changed since")
-            return
         try:
             kept_at = self.aside.move(file.path)
         except OSError as error:
@@ -108,24 +103,24 @@ class UndoState(NamedTuple):
 
     Attributes:
         aside_name: The `name` of the rank's `SetAside`.
+        gone: The `stamp_of` each file that the resume could not return to its old version.
     """
 
     attempt: str
     place: JobPlace
     aside_name: str = ""
     postponed: tuple[PostponedFile, ...] = ()
-
-    @classmethod
-    def of(cls, attempt: str, files: PostponedFiles) -> UndoState:
-        return cls(attempt, files.aside.place, files.aside.name, tuple(files.files.values()))
+    gone: Mapping[str, Sequence[int]] = {}
 
     def encode(self) -> bytes:
         return json.dumps(self).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> UndoState:
-        attempt, place, aside_name, postponed = json.loads(data)
-        return cls(attempt, JobPlace(*place), aside_name, tuple(map(PostponedFile._make, postponed)))
+        attempt, place, aside_name, postponed, *gone = json.loads(data)
+        # Release 0.7.0 has stored a time after each file's step.
+        files = tuple(PostponedFile(path, step, *rest[-3:]) for path, step, *rest in postponed)
+        return cls(attempt, JobPlace(*place), aside_name, files, *gone)
 
 
 def _due_step(file: PostponedFile) -> int | None:

@@ -10,6 +10,8 @@ from typing import NamedTuple
 
 from keepstep.system.code_origin import CodeOrigin, origin_of
 
+_PATCHES = ("keepstep.patching.", "keepstep.transparent.journal.", "keepstep.transparent.undo.")
+
 
 class _Caller(NamedTuple):
     module: str
@@ -32,6 +34,14 @@ def is_called_by(*names: str) -> bool:
         if caller.package in names or f"{caller.package}.{caller.code.co_name}" in names:
             return True
     return False
+
+
+def nearest_package() -> str | None:
+    """Return the package of the innermost caller, other than the standard library and the patches in between."""
+    for caller in _callers():
+        if caller.package not in sys.stdlib_module_names and not caller.module.startswith(_PATCHES):
+            return caller.package
+    return None
 
 
 def is_inside_library(name: str) -> bool:

@@ -1,4 +1,4 @@
-"""The rows that a segment changes in an SQLite database: how they are recorded, and how a replacement undoes that.
+"""The rows that a segment changes in an SQLite database: how they are recorded, and how an undo puts them back.
 
 A replacement puts the rows back as they were at the commit point, and then runs the script's statements for real.
 So they read what the lost rank read, and may insert other timestamps. Rows are journaled before their commit. Whether
@@ -10,11 +10,9 @@ from __future__ import annotations
 import contextlib
 import json
 import urllib.parse
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
-
-from keepstep.transparent.journal.operations import Effect, SegmentJournal
 
 LOCK_WAIT_S = 30.0
 MAX_ROW_BYTES = 4 << 20  # of all rows that a connection changes in a segment
@@ -80,33 +78,23 @@ class _RowHistory:
     is_shared: bool = False  # another writer has changed it too
 
 
-def undo_changes(journal: SegmentJournal, report: Callable[[str], None]) -> None:
-    """Undo the journal's changes of rows. `report` gets each reason for an inexact result."""
-    changes: dict[str, list[RowChange]] = {}
-    for operation in journal.operations:
-        if operation.effect is Effect.ROWS:
-            changes.setdefault(operation.path, []).extend(_decode(operation.target))
-        elif operation.effect is Effect.STATEMENT:
-            report(
-                f"the lost rank's last changes of {operation.path} may be repeated or lost: {operation.target}"
-            )
-    for path, of_database in changes.items():
-        import sqlite3  # some builds of Python lack it
+def undo_changes(path: str, encoded: Iterable[str]) -> str | None:
+    """Undo results of `encode` in a database. Returns why some of its rows are not as they were, if any."""
+    import sqlite3  # some builds of Python lack it
 
-        histories = _histories(of_database)
-        address = f"file:{urllib.parse.quote(path)}?mode=rw"
-        try:
-            database = sqlite3.Connection(address, timeout=LOCK_WAIT_S, uri=True)
-            with contextlib.closing(database), database:
-                database.execute("PRAGMA foreign_keys = OFF")
-                database.execute("BEGIN IMMEDIATE")
-                _restore(database, histories)
-        except sqlite3.Error as error:
-            report(f"the lost rank's last changes of {path} cannot be undone ({error}), so they happen again")
-        if any(history.is_shared for history in histories):
-            report(
-                f"the lost rank and another writer have changed the same row of {path} since the last step"
-            )
+    histories = _histories([change for text in encoded for change in _decode(text)])
+    address = f"file:{urllib.parse.quote(path)}?mode=rw"
+    try:
+        database = sqlite3.Connection(address, timeout=LOCK_WAIT_S, uri=True)
+        with contextlib.closing(database), database:
+            database.execute("PRAGMA foreign_keys = OFF")
+            database.execute("BEGIN IMMEDIATE")
+            _restore(database, histories)
+    except sqlite3.Error as error:
+        return f"its changed rows cannot be put back ({error})"
+    if any(history.is_shared for history in histories):
+        return "another writer has changed the same row"
+    return None
 
 
 def _histories(changes: Sequence[RowChange]) -> list[_RowHistory]:

@@ -1,0 +1,104 @@
+"""`StepUndo`: undoes changes of the step that a recovery repeats, and puts back what the repetition leaves out.
+
+A script may guard a write with a flag or a clock that the recovery does not rewind. So nothing counts as replaced
+until the repeated step has touched the same file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable
+
+from keepstep.checkpoint.undo_log import JobPlace, LoggedEffect
+from keepstep.transparent.sandbox import paths
+from keepstep.transparent.sandbox.originals import files
+from keepstep.transparent.undo import coverage
+from keepstep.transparent.undo.file_undo import FileUndo, UndoResult, UndoScope
+from keepstep.transparent.undo.past_changes import PastChange, RankChanges
+from keepstep.transparent.undo.resume import describe
+from keepstep.transparent.undo.set_aside import StepSetAside, move_back
+from keepstep.transparent.undo.spool import MAX_COPY_BYTES
+from keepstep.transparent.undo.together import stamp_of
+from keepstep.transparent.undo.tracker import tracker
+
+
+class StepUndo:
+    """One rank's part in one recovery, which returns to `step` committed steps. Use it on the training thread.
+
+    Attributes:
+        problems: Why the files may differ from an undisturbed run's.
+    """
+
+    def __init__(self, place: JobPlace, step: int, name: str) -> None:
+        self.step = step
+        self.problems: list[str] = []
+        folder = os.path.dirname(os.environ.get("KEEPSTEP_SOCKET") or tracker.spool.folder)
+        self._aside = StepSetAside(place, name, folder, tracker.spool)
+        self._result = UndoResult()
+        self._rows: dict[str, bytes] = {}  # that were held back, by path
+        self._stamps: dict[str, list[int]] = {}  # of the files that may get something back
+
+    def carry_out(self, changes: RankChanges, scope: UndoScope) -> UndoResult:
+        """Change the files, and log that for a later resume."""
+        undo = FileUndo(changes, self._aside, scope)
+        result = self._result = undo.result
+        try:
+            undo.run()
+        except Exception as error:  # the files may stay wrong; the job must still recover
+            self.problems.append(f"the interrupted step's files are not all put back: {error!r}")
+        self.problems += [
+            f"the interrupted step's changes of {path} may happen twice: {reason}" for path, reason in result.left.items()
+        ]
+        for path, ranges in result.cuts.items():
+            tracker.add(self.step, LoggedEffect.CUT, path, identity=[offset for part in ranges for offset in part])
+        # A loader writes its rows again only some steps later.
+        of_loaders = {change.path for change in changes.changes if change.batch}
+        self._stamps = {path: stamp_of(path) for path in {*result.kept, *result.tails} - of_loaders}
+        return result
+
+    def void(self, changes: Iterable[PastChange]) -> None:
+        """Keep a later undo from taking these changes for ones that are still in the files."""
+        if times_ns := [change.time_ns for change in changes]:
+            tracker.add(self.step, LoggedEffect.VOID, identity=times_ns)
+
+    def hold_back(self, descriptor: int, data: bytes) -> None:
+        """Take a write that the rest of an interrupted iteration makes. This suits `ChangeTracker.divert`."""
+        path = coverage.path_of(descriptor)
+        self._rows[path] = self._rows.get(path, b"") + data
+        self._stamps[path] = stamp_of(path)
+
+    def lines(self) -> list[str]:
+        """Return what the log should say about the undo."""
+        return describe(UndoResult(self._result.kept, self._result.tails), self._aside, self.step)
+
+    @property
+    def has_taken_anything(self) -> bool:
+        return bool(self._stamps)
+
+    def finish(self, repeated: Iterable[PastChange]) -> list[str]:
+        """Once the step has run again with these changes, put back the rest. Returns its paths."""
+        touched = {folder for change in repeated for path in change.paths for folder in coverage.lineage(path)}
+        returned = []
+        for path, stamp in sorted(self._stamps.items()):
+            kept_at = self._result.kept.get(path)
+            is_replaced = path in touched or stamp_of(path) != stamp or (not stamp and coverage.is_temporary(path))
+            with contextlib.suppress(OSError):  # the log has said where it is
+                if not is_replaced:
+                    self._put_back(path, kept_at)
+                    returned.append(path)
+                elif kept_at and (paths.is_directory(kept_at) or os.path.getsize(kept_at) > MAX_COPY_BYTES):
+                    paths.remove_tree(kept_at)  # each failure would leave a save behind
+        return returned
+
+    def _put_back(self, path: str, kept_at: str | None) -> None:
+        rows = self._rows.get(path, b"")
+        if kept_at is not None:
+            with tracker.replacing(self.step, path):
+                move_back(kept_at, path)
+        elif (tail := self._result.tails.get(path)) is not None:
+            with files.open(tail, "rb") as file:
+                rows = file.read() + rows
+        if rows:
+            with open(path, "ab") as file:
+                file.write(rows)
