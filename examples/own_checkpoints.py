@@ -65,7 +65,7 @@ def main() -> None:
     for step in run.steps(until=args.steps - begun):
         done = begun + step.number
         with step.aside():
-            if done % args.every == 0 and step.number and run.rank == 0 and run.live:
+            if done % args.every == 0 and step.number and run.rank == 0:
                 save(done)
         with step:
             x, y = (tensor.to(run.device) for tensor in batch_of(done, run.rank))

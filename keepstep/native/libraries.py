@@ -123,10 +123,7 @@ HOOKS = NativeLibrary(
         "-Wl,-z,now",
         "-ldl",
     ),
-    loss=(
-        "spares run no drill and wait before the script's first line, and a replacement can change the job's files "
-        "through native code that Keepstep does not know"
-    ),
+    loss="spares run no drill or warm-up in advance, and a replacement can change the job's files through native code",
     variable="KEEPSTEP_SANDBOX",
     off_value="redirect",
 )

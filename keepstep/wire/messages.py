@@ -14,7 +14,7 @@ from keepstep.core.message import message
 from keepstep.core.timeouts import Workload
 from keepstep.core.worker.settings import WorkerSettings
 
-PROTOCOL_VERSION = 25
+PROTOCOL_VERSION = 26
 WHOLE = "whole"  # requests a replay log that includes the first steps; see Fetch
 NEWEST = "newest"  # requests a rank's newest state record, whatever its lineage; see Fetch
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -14,8 +13,7 @@ from keepstep.checkpoint.manifest import MODEL_AWARE, CheckpointError, DamagedEr
 from keepstep.checkpoint.reader import PartReader
 from keepstep.checkpoint.writer import CheckpointPart
 from keepstep.core.text import counted
-from keepstep.errors import ProtectionError, UsageError, WireError
-from keepstep.model_aware import sandboxing
+from keepstep.errors import UsageError, WireError
 from keepstep.model_aware.checkpointing.capture import CheckpointCapture
 from keepstep.model_aware.checkpointing.emergency_save import ModelAwareEmergencySaver
 from keepstep.model_aware.checkpointing.resizing import ResizedPart
@@ -34,7 +32,6 @@ from keepstep.worker.process.inputs.job_times import JobTimes
 from keepstep.worker.process.inputs.resume_check import ResumeCheck, why_refused
 from keepstep.worker.process.timers.table import for_new_job, script_timers
 from keepstep.worker.session.part_writer import PartWriter
-from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors.tensors import local_part
 
 # Rewinds the rank to the start of its step, and returns its data cursor and final barrier count.
@@ -61,6 +58,7 @@ class Checkpointer:
         self._replicas = replicas
         self._set_position = set_position
         self._cursor = cursor
+        self.removed_files: list[str] = []  # those of the checkpoint that `resume` has loaded
         self._writer = PartWriter(session, Phase.ASIDE)
         if self._control.enabled:
             self._capture = CheckpointCapture(session, recorder)
@@ -120,17 +118,8 @@ class Checkpointer:
                 session.log(f"warning: {warning}")
         if reasons := "; ".join(session.protected.inexact.reasons()):
             session.log(f"warning: training resumes from {path.name}, but not bit-exactly: {reasons}")
-        self._use_real_files(saved)
+        self.removed_files = saved.removed_files
         return True
-
-    def _use_real_files(self, saved: SavedRankState) -> None:
-        session = self._session
-        assert session.store is not None
-        sandboxing.leave_sandbox(session.log)
-        # Another rank's setup may still need these files. After a failure they stay, and the loop deals with it.
-        with contextlib.suppress(RuntimeError, OSError, ProtectionError):
-            session.store.meet({"resumed": session.world_size}, timeout_s(session, "setup"), discard=True)
-            sandboxing.remove_again(saved.removed_files)
 
     def _refuse_changes(self) -> None:
         """End the job if the user has changed the setup, and has not asked to apply that."""

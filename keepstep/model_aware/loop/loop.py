@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from keepstep.core.repeated_step import StepValues, with_other_batches
 from keepstep.core.worker.events import BlockEnded, ServeState, UpdateTorn
-from keepstep.errors import StepInterrupted, UsageError
+from keepstep.errors import ProtectionError, StepInterrupted, UsageError
 from keepstep.model_aware import sandboxing
 from keepstep.model_aware.checkpointing.checkpointer import Checkpointer
 from keepstep.model_aware.checkpointing.interruption import ScriptInterrupter
@@ -52,6 +52,7 @@ from keepstep.worker.session.recovery.step_trial import StepTrialClient
 from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.session import Released
 from keepstep.worker.session.state_report import FINGERPRINT_STEP, is_due
+from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.session.watchers.nan_watch import NanWatch
 from keepstep.worker.tensors import rng, rnn_dropout
 from keepstep.worker.tensors.generators import is_generator, set_state_of, state_of
@@ -177,8 +178,16 @@ class Loop:
 
     def resume(self) -> None:
         """Load the checkpoint that the job starts from, if any. Call once, before the first step."""
-        if self.checkpointer.resume():
-            self._guard.zero.recovered()  # a rank saves only its own partition
+        session = self.session
+        if not self.checkpointer.resume():
+            return
+        self._guard.zero.recovered()  # a rank saves only its own partition
+        sandboxing.leave_sandbox(session.log)
+        assert session.store is not None
+        # Another rank's setup may still need these files. After a failure they stay, and the loop deals with it.
+        with contextlib.suppress(RuntimeError, OSError, ProtectionError):
+            session.store.meet({"resumed": session.world_size}, timeout_s(session, "setup"), discard=True)
+            sandboxing.remove_again(self.checkpointer.removed_files)
 
     def next_step(self) -> Step:
         """Return the next step. Raises StopIteration when training is over."""

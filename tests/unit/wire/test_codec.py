@@ -104,7 +104,14 @@ def test_enum_member_is_encoded_as_its_value() -> None:
     assert raw["courses"] == {"1": "roll"} and raw["type"] == "Verdict"
 
 
-IDLE = {"type": "WorkerParked", "worker": 1, "readiness": "warm", "held_bytes": 0, "pid": 0}
+IDLE = {
+    "type": "WorkerParked",
+    "worker": 1,
+    "readiness": "warm",
+    "held_bytes": 0,
+    "pid": 0,
+    "uncontained_reason": "",
+}
 
 
 @pytest.mark.parametrize(

@@ -47,7 +47,7 @@ def test_spares_enter_the_sandbox_once_the_ranks_have_a_generation() -> None:
 def test_init_in_an_imported_module_gets_spares_without_hooks() -> None:
     job = launched()
     job.send(ModeChosen(worker=0, mode="model-aware"))
-    assert starts(job)[2:] == [(2, "")]
+    assert starts(job)[2:] == [(2, "contained")]
     status = job.machine.snapshot()
     assert (status["protection_mode"], status["verification"]) == ("model-aware", None)
 

@@ -324,7 +324,7 @@ def test_rank_and_spare_report_unloadable_hooks_in_the_same_words(site):
         for start in ("sandbox.record_start()", "sandbox.enter()")
     )
     assert rank == spare
-    assert "spares and drills can change the job's files" in rank and "GLIBC_9" in rank
+    assert "a replacement can change the job's files" in rank and "GLIBC_9" in rank
 
 
 def test_rank_does_not_report_hooks_that_are_turned_off(site):
