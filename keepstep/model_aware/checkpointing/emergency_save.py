@@ -13,6 +13,7 @@ from keepstep.checkpoint.pieces import Piece
 from keepstep.checkpoint.writer import write_part
 from keepstep.core.types import Lineage
 from keepstep.errors import KeepstepError
+from keepstep.model_aware import sandboxing
 from keepstep.model_aware.checkpointing.capture import CheckpointCapture
 from keepstep.model_aware.checkpointing.mirrored_part import ScratchRank, mirrored_values
 from keepstep.model_aware.checkpointing.saved_state import SavedRankState
@@ -112,6 +113,7 @@ class ModelAwareEmergencySaver:
         Raises:
             CheckpointError: If the rank's state is not available, or cannot be written.
         """
+        sandboxing.leave_sandbox(self._session.log)  # a replacement may have only just received its state
         lineage = self._lineage
         assert lineage is not None
         try:

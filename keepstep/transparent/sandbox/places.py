@@ -69,6 +69,8 @@ class Places:
         own += [sockets, segments]
         own.append(os.environ.get("CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps"))
         self.own = {os.path.realpath(folder) for folder in own if os.path.isdir(folder)}
+        if run_dir:  # an injected fault leaves a file there, so that it occurs once
+            self.own.add(os.path.realpath(f"{run_dir}/faults"))
         _own_folders()  # now, so that a takeover does not need the run directory's storage
 
         # The lock is the oldest file, so a cleanup by age takes it before any that the script has written.

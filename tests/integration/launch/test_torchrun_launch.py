@@ -129,9 +129,10 @@ def test_replacement_sees_only_the_lost_ranks_variables(job: TorchrunJob, read: 
 @pytest.mark.parametrize("launch", ["script", "module", "program"])
 def test_spare_without_preload_waits_at_its_first_line(job: TorchrunJob, launch: str) -> None:
     fake = Path(__file__).parents[1] / "fake_worker.py"
+    logs = job.run_dir / "logs"  # a spare's sandbox shares this directory
     (job.folder / "first.py").write_text(
         "import os, pathlib, runpy\n"
-        "pathlib.Path('rank-' + os.environ['KEEPSTEP_WORKER']).write_text(os.environ.copy()['RANK'])\n"
+        f"pathlib.Path('{logs}/rank-' + os.environ['KEEPSTEP_WORKER']).write_text(os.environ.copy()['RANK'])\n"
         f"runpy.run_path({str(fake)!r}, run_name='__main__')\n"
     )
     shell = ("--no-python", "sh", "-uc", f': $RANK; {sys.executable} first.py "$@"', "sh")
@@ -140,10 +141,10 @@ def test_spare_without_preload_waits_at_its_first_line(job: TorchrunJob, launch:
     job.until(lambda: "all ranks start at" in job.output)
     job.until_spare("warm")
     job.until(lambda: status_of(RunDirectory(job.run_dir))["state"] == "running")
-    assert not (job.folder / "rank-2").exists()
+    assert not (logs / "rank-2").exists()
     workers_of(job.run_dir)[1].kill()
-    job.until(lambda: (job.folder / "rank-2").exists() and (job.folder / "rank-2").read_text())
-    assert job.read("rank-2") == 1
+    job.until(lambda: (logs / "rank-2").exists() and (logs / "rank-2").read_text())
+    assert (logs / "rank-2").read_text() == "1"
     launcher.terminate()
     assert job.exit_codes() == [143]
 
