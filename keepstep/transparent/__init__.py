@@ -10,7 +10,7 @@ Start with `hooks.py`, where the script enters Keepstep. Then read `commit/coord
 - `startup/` has the entry modules, and `process/` the access to the script's interpreter.
 - `snapshot/`, `tensors/` and `loaders/` capture and restore a rank's state.
 - `collectives/` replays communication after a failure.
-- `sandbox/`, `journal/` and `external/` keep repeated code from repeating its effects.
+- `sandbox/`, `journal/`, `undo/` and `external/` keep repeated code from repeating its effects.
 - `census/` and `drill/` check that a recovery would be exact, before one is needed.
 - `mirroring/` protects state that has no replica.
 - `checkpointing/` and `changes/` resume a job in a later run.

@@ -44,6 +44,8 @@ from keepstep.transparent.takeover.replacement import Replacement
 from keepstep.transparent.takeover.sequence import Takeover
 from keepstep.transparent.takeover.warmup import Restored
 from keepstep.transparent.tensors import TensorState
+from keepstep.transparent.process import launch
+from keepstep.transparent.undo.service import ScriptFiles
 from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.backup.buffers import BufferClient
 from keepstep.worker.groups.nccl import NcclFabric
@@ -124,11 +126,13 @@ class TransparentWorker:
         self._drills = DrillSource(session, script, self._rank)
         census = Census(script.heap, self._report_census)
         self._saver = SnapshotCheckpointer(session, script, census, self._rank, recovery.early_abort)
+        script_files = ScriptFiles(session, lambda: launch.original().directory)
         self._commits = CommitCoordinator(
             session,
             script,
             recovery,
             store=RecordStore(session, codec),
+            script_files=script_files,
             mirror=mirror,
             census=census,
             inputs=self._inputs,
@@ -149,7 +153,7 @@ class TransparentWorker:
         elif not fresh:
             rebuilder = TransparentRebuilder(session, tensors, mirror, faults)
             self._source = Replacement(
-                session, script, recovery, rebuilder, codec, self._rank, self._end_takeover
+                session, script, recovery, rebuilder, codec, script_files, self._rank, self._end_takeover
             )
             collectives.issuer.on_diverged = self._source.on_diverged
         self._takeover = None if self._source is None else Takeover(script, self._source)
@@ -274,11 +278,7 @@ class TransparentWorker:
             if self._session.live and not self._session.groups.observing:
                 budget_of(gpu).step_ended()
         if self._takeover is None:
-            try:
-                self._commits.before_update(point)
-            except BaseException:
-                self._commits.left_by_error()
-                raise
+            self._commits.before_update(point)
             return None
         if start.own_check is not None and not start.own_check.at_commit_point(point):
             return None

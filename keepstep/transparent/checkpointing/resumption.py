@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import io
+import os
 from collections.abc import Callable, Iterator
 from typing import NoReturn
 
@@ -27,14 +29,16 @@ from keepstep.transparent.checkpointing.header import LACKS_CHANGE
 from keepstep.transparent.checkpointing.libraries import held_libraries
 from keepstep.transparent.checkpointing.mirror_copy import MIRROR, stored_mirror
 from keepstep.transparent.checkpointing.parts import record_codec
-from keepstep.transparent.checkpointing.script_files import ScriptFiles
+from keepstep.transparent.undo.logged_changes import CheckpointPosition
+from keepstep.transparent.undo.postponed import UndoState
+from keepstep.transparent.undo.resume import ResumeUndo
 from keepstep.transparent.checkpointing.start import StoredRank, with_advice
 from keepstep.transparent.collectives.store import default_store
 from keepstep.transparent.journal.lost_output import why_saved_output_is_lost
 from keepstep.transparent.loaders.copies import keeper
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import list_reasons
-from keepstep.transparent.process import clocks
+from keepstep.transparent.process import clocks, launch
 from keepstep.transparent.records import CommitRecord
 from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.transparent.sandbox.inputs.service import process_inputs
@@ -112,7 +116,9 @@ class Resumption(StateSource):
         )
         if lost_output := why_saved_output_is_lost(record.outputs):
             self.mark_inexact(lost_output)
-        self._files = ScriptFiles(session, stored, record.undo)
+        saved = UndoState.decode(record.undo) if record.undo else None
+        position = CheckpointPosition(saved.attempt if saved else "", stored.header.step, stored.header.saved_ns)
+        self._files = ResumeUndo(session, launch.original().directory, position, saved)
         # The clocks were set before the script's first line. From the saved reading, a restore would count the queue.
         state = dataclasses.replace(record.state, clocks=clocks.read())
         if not session.checkpoints.is_rollback:
@@ -168,7 +174,13 @@ class Resumption(StateSource):
         has_new_paths = self._adaptation is not None and self._adaptation.has_new_paths
         leave_sandbox(self._session, keeps_own_names=has_new_paths)
         self._files.report()
-        file_rules.on_longer_file = self._files.restore_longer_file
+        file_rules.on_longer_file = self._restore_longer_file
+
+    def _restore_longer_file(self, file: io.FileIO, position: int, *, is_only_writer: bool) -> bool:
+        modified_ns = os.fstat(file.fileno()).st_mtime_ns
+        pauses = History.decode(self._stored.history).pauses or ()
+        is_edited = any(start < modified_ns < end for start, end in pauses)
+        return self._files.restore_longer_file(file, position, is_only_writer=is_only_writer, is_edited=is_edited)
 
     def load_tensors(self, optimizer: Optimizer) -> MirrorSource | None:
         """Read the tensors, and connect to the other ranks."""
@@ -298,7 +310,7 @@ class Resumption(StateSource):
             held_files=b"{}",
             first_heaps=first_heaps,
         )
-        self.record = dataclasses.replace(self.record, route=route, undo=self._files.state())
+        self.record = dataclasses.replace(self.record, route=route, undo=self._files.state().encode())
         if self._stored.header.rank == 0 and (upgrades := self._observer.version_changes(saved)):
             session.log(f"resuming with other versions: {'; '.join(change.text for change in upgrades)}")
         return applied, ignored

@@ -155,11 +155,6 @@ def _own_check(spec: CheckpointSpec, header: CheckpointHeader, since: OwnSavesSi
     )
 
 
-def runs_ended_ns(directory: Path) -> dict[str, int]:
-    """Return when each launch has last recorded its progress."""
-    return {run: last_ns for run, (_, last_ns) in JobTimes.read(directory).runs.items()}
-
-
 def _runs(directory: Path) -> list[tuple[int, int]]:
     """Return from when until when the recorded jobs ran, followed by this one."""
     return [*JobTimes.read(directory).runs.values(), (agent_start_ns(), time.time_ns())]

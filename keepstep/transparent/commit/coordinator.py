@@ -51,6 +51,7 @@ from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.step_retry import StepRetry
 from keepstep.transparent.takeover.recovery import RecoveryThread
+from keepstep.transparent.undo.service import ScriptFiles
 from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import overhead
@@ -80,6 +81,7 @@ class CommitCoordinator:
         recovery: RecoveryThread,
         *,
         store: RecordStore,
+        script_files: ScriptFiles,
         mirror: TransparentMirror,
         census: Census,
         inputs: RankInputs,
@@ -103,10 +105,11 @@ class CommitCoordinator:
         self._faults = faults
         self._progress = progress
         self._files = FileJournal(
-            session, store, RECORD_CHECK, on_full=census.withhold, on_write=inputs.note_write
+            session, store, script_files, RECORD_CHECK, on_full=census.withhold, on_write=inputs.note_write
         )
         self._collectives.issuer.on_meeting = self._files.count_meeting
         recovery.journal_of = self._files.pages_of
+        recovery.on_voted = script_files.note_recovery
         self._reporter = StepReporter(session, script.tensors)
         self._retry = StepRetry(session, mirror, lambda: recovery.settled)
         self._end = unprotected.ProtectionEnd(session)
@@ -356,10 +359,6 @@ class CommitCoordinator:
         generation = self._session.machine.generation
         follows_failure = generation is not None and not (generation.fresh or generation.planned)
         self._begin_segment(is_repeated=follows_failure)
-
-    def left_by_error(self) -> None:
-        """Call if an exception leaves a commit point, so that the script's cleanup follows."""
-        self._files.log_until_exit()
 
     def finish(self) -> None:
         """Wait until every rank's script has ended, so that the code after the last step is protected too."""

@@ -138,10 +138,6 @@ class _DescriptorRule(SnapshotRule):
             return f"{obj.path} was missing, and has been created again"
         if obj.source is not None and stat.S_ISREG(found.st_mode) and _is_named(obj.source, obj.path):
             return "after a recovery, this duplicate may no longer share its position with its source"
-        if obj.flags & os.O_APPEND and stat.S_ISREG(found.st_mode):
-            return (
-                "a recovery repeats one step's appends to this descriptor, unlike those to a file from open()"
-            )
         return None
 
     def create(self, cls: type, state: Any, existing: FileDescriptor | None) -> object:

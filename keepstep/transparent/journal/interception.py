@@ -166,6 +166,7 @@ class Interceptor:
 
     def begin_segment(self, writer: Callable[[], JournalWriter]) -> None:
         """Journal from now on."""
+        tracker.renew_names()
         self.writer = writer
 
     def end_segment(self) -> None:
@@ -257,7 +258,7 @@ class Interceptor:
         origin = "" if task is None else task.name
         # The file's size tells whether an append took place, so no other may come between its entry and its write.
         with self._lock:
-            path = self._names.get(descriptor) or coverage.path_of(descriptor)
+            path = tracker.names.get(descriptor) or coverage.path_of(descriptor)
             return int(self._change(Effect.APPEND, path, origin, original, len(data), data))
 
     def _log(self, original: Any, handler: logging.FileHandler, record: logging.LogRecord) -> Any:
@@ -389,6 +390,7 @@ class Interceptor:
         return opened
 
     def _follow(self, opened: Any, path: str, *, appends: bool) -> None:
+        tracker.names[opened.fileno()] = path  # a replay may have opened it elsewhere
         if (replay := self._replay_in_force()) is None:
             return
         with self.suspended, contextlib.suppress(OSError):
@@ -407,7 +409,10 @@ class Interceptor:
         if (found := self._locate(path, options.get("dir_fd"), follow=follow)) is None or _is_special(found):
             return original(path, flags, mode, **options)
         with file_api.named(path):
-            return self._open_at(found, flags, lambda at, flags: original(at or path, flags, mode, **options))
+            opened = self._open_at(found, flags, lambda at, flags: original(at or path, flags, mode, **options))
+        if opened in tracker.names:
+            tracker.names[opened] = found
+        return opened
 
     def _call_native(self, given: str, flags: int, original: Callable[[str | None], Any]) -> Any:
         idle = self.replay is None and not self.is_journaled()

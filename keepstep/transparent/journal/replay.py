@@ -21,7 +21,7 @@ from keepstep.inputs.cache_paths import is_cache
 from keepstep.system.mounts import MAX_LINKS
 from keepstep.transparent.journal import peers
 from keepstep.transparent.undo import callers, storage
-from keepstep.transparent.undo.coverage import is_temporary, lineage
+from keepstep.transparent.undo.coverage import REPLAY_COPIES, is_temporary, lineage
 from keepstep.transparent.undo.file_undo import contents_of, has_link
 from keepstep.transparent.undo.past_changes import RankChanges
 from keepstep.transparent.undo.recent_changes import RecentChanges
@@ -249,7 +249,7 @@ class FileReplay:
 
     def _new_copy(self, path: str) -> str:
         if not posix.access(self._scratch, os.F_OK):  # there is none yet, or a cleanup has removed it
-            self._scratch = tempfile.mkdtemp(prefix="keepstep-repeated-")
+            self._scratch = tempfile.mkdtemp(prefix=REPLAY_COPIES)
         posix.mkdir(folder := f"{self._scratch}/{next(self._numbers)}")
         return f"{folder}/{os.path.basename(path)}"
 

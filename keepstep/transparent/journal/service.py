@@ -1,7 +1,7 @@
 """A rank's journal of file operations: stored with its record in each segment, and replayed by its replacement.
 
 The same goes for the answers to its HTTP requests, which `sandbox/network/answers.py` collects.
-In a job with checkpoints, the operations also go into the rank's undo log, for a resume.
+The rank's undo log, which also has the changes of other writers, follows the same segments.
 """
 
 from __future__ import annotations
@@ -20,18 +20,23 @@ from typing import Any
 from keepstep.core.causes import RecoveryFault
 from keepstep.transparent import sandbox
 from keepstep.transparent.journal import interception, peers
+from keepstep.checkpoint.undo_log import LoggedEffect
 from keepstep.transparent.journal.operations import (
+    APPENDS,
     CREATIONS,
     LIMITS_TEXT,
     Effect,
+    FileOperation,
     JournalWriter,
     SegmentJournal,
 )
-from keepstep.transparent.journal.outputs import live_file_handlers, output_tracker
-from keepstep.transparent.journal.postponed import PostponedFiles, UndoState
-from keepstep.transparent.journal.replay import FileReplay, is_temporary
-from keepstep.transparent.journal.set_aside import SetAside
-from keepstep.transparent.journal.undo_log import JobPlace, LoggedChange, LoggedEffect, UndoLog
+from keepstep.transparent.journal.outputs import output_tracker
+from keepstep.transparent.journal.replay import FileReplay
+from keepstep.transparent.undo import rows
+from keepstep.transparent.undo.coverage import covers, is_temporary
+from keepstep.transparent.undo.postponed import UndoState
+from keepstep.transparent.undo.service import ScriptFiles
+from keepstep.transparent.undo.tracker import tracker
 from keepstep.transparent.journal.written_inputs import WrittenInputs
 from keepstep.transparent.problems import end_protection_after
 from keepstep.transparent.process import launch
@@ -71,6 +76,7 @@ class FileJournal:
         self,
         session: Session,
         store: RecordStore,
+        script_files: ScriptFiles,
         check: str,
         on_full: Callable[[str], None],
         on_write: Callable[[str], None],
@@ -83,9 +89,7 @@ class FileJournal:
         self._resumed = False
         self._forgiven: set[str] = set()
         self._excepthook = sys.excepthook
-        # A replacement takes that of its record instead.
-        self._attempt = attempt_name(session)
-        self._postponed: PostponedFiles | None = None
+        self._script_files = script_files
         #: Whether `move_postponed_files` has anything to do.
         self.has_postponed_files = False
         self._undo_state = b""
@@ -102,22 +106,17 @@ class FileJournal:
 
     def resume(self, record: CommitRecord, peer_journals: Sequence[bytes]) -> None:
         """Prepare to run the segment after `record`, which this worker has restored and stored."""
-        interceptor, generation = (
-            self._start(record.route.inputs, record.undo),
-            self._session.machine.generation,
-        )
+        interceptor = self._start(record.route.inputs, record.undo)
+        generation = self._session.machine.generation
         assert generation is not None
-        log = interceptor.undo_log
-        if log is not None and self._postponed is not None and generation.fresh:
-            for file in self._postponed.files.values():  # for a resume from a checkpoint before their steps
-                log.add(LoggedChange(file.step, time.time_ns(), LoggedEffect.POSTPONED, file.path))
+        lost = self._script_files.lost
         history = History.decode(record.route.files)
         self._resumed = history.pauses is not None
         # A migration's source has stopped at the commit point.
         is_repeating = not generation.fresh and not generation.planned
         if self._resumed:
             self._excepthook, sys.excepthook = sys.excepthook, self._explain
-        if is_repeating:
+        if is_repeating and not lost.is_known:
             interceptor.on_other_thread = self._report_thread
         for path in _written_maps(history.started_ns) if is_repeating else ():
             self._report(f"{path} is a writable memory map, so its updates since the last step happen again")
@@ -126,19 +125,18 @@ class FileJournal:
             record.route.answers, record.answers, self._report_other_answer, self._report_unverified
         )
         if record.journal or peer_journals:
-            journal = SegmentJournal.decode(record.journal)
+            journal = without_undone(SegmentJournal.decode(record.journal), self._script_files)
             peer_operations = peers.peer_operations(peer_journals)
-            replay = FileReplay(journal, self._report, self._report_marker, peer_operations)
+            replay = FileReplay(journal, self._report, self._report_marker, peer_operations, lost)
             self._current_writer().inherit(journal)
             interceptor.begin_replay(replay)
-            if log is not None:
-                _note_creations(log, journal)
+            if not lost.is_known:
+                _log_inherited(journal)
 
     def begin_segment(self) -> None:
         """Journal the script's calls from now on."""
         assert self._interceptor is not None
-        self._advance_undo_log()
-        self._interceptor.meetings = 0
+        self._script_files.begin_step()
         self._interceptor.begin_segment(self._current_writer)
         answer_log.begin_segment(self._save_answers)
 
@@ -149,42 +147,16 @@ class FileJournal:
 
     def move_postponed_files(self) -> None:
         """Call instead of `end_segment` once protection has ended."""
-        if self._postponed is not None and self._postponed.before_step(self._session.segment.step + 1):
+        postponed = self._script_files.postponed
+        if postponed is not None and postponed.before_step(self._session.segment.step + 1):
             self._update_undo_state()
 
     def end_script(self) -> None:
         """Call instead of `end_segment` once the script has returned."""
         self._stop_journaling()
-        if self._postponed is not None:
-            self._postponed.at_end()
-        if (log := self._advance_undo_log()) is not None and not stop_signal.recently_handled():
-            log.note(LoggedEffect.FINISHED)
-        self.log_until_exit()
-
-    def log_until_exit(self) -> None:
-        """Call if the script goes on outside a segment. No replacement repeats that code, but a resume must undo it."""
-        if (
-            self._interceptor is not None
-            and self._interceptor.writer is None
-            and self._advance_undo_log() is not None
-        ):
-            self._interceptor.begin_segment(self._unstored_writer())
-
-    def _handler_context(self) -> contextlib.AbstractContextManager[object]:
-        if self._interceptor is None or self._advance_undo_log() is None:
-            return contextlib.nullcontext()
-        return self._interceptor.interrupted(self._unstored_writer())
-
-    def _unstored_writer(self) -> Callable[[], JournalWriter]:
-        writer = JournalWriter(lambda pages, durable: None, self._host)
-        return lambda: writer
-
-    def _advance_undo_log(self) -> UndoLog | None:
-        """Give the undo log the current step, before the script's code runs. Returns the log, if there is one."""
-        log = None if self._interceptor is None else self._interceptor.undo_log
-        if log is not None:
-            log.step = self._session.machine.step_count
-        return log
+        if self._script_files.postponed is not None:
+            self._script_files.postponed.at_end()
+        self._script_files.note_end_of_script()
 
     def _stop_journaling(self) -> None:
         answer_log.end_segment()
@@ -195,6 +167,7 @@ class FileJournal:
         interceptor.end_replay()
         interceptor.on_other_thread = None
         self._writer = None
+        self._script_files.end_repeated_step(self._session.machine.step_count)
 
     def before_capture(self) -> None:
         """Begin to collect the open files. The capture adds those that the script holds."""
@@ -215,11 +188,9 @@ class FileJournal:
         if self._interceptor is not None:
             self._stop_journaling()
             self._interceptor.uninstall()
-            if (log := self._interceptor.undo_log) is not None:
-                log.note(LoggedEffect.UNRECORDED, target=f"protection ended after step {log.step}")
-                self._interceptor.undo_log = None
             if self._resumed:
                 self._interceptor.keep_forgiving()
+        self._script_files.close()
 
     def _end_setup(self) -> None:
         """Change the patches at the first commit point, before the census looks at the libraries' globals."""
@@ -240,33 +211,16 @@ class FileJournal:
             data_files = process_inputs().data_files()
             written = WrittenInputs(inputs, data_files, launch.original().directory, control.directory)
             interceptor.on_change.append(written.note_write)
-            self._start_undo_log(interceptor, undo_state)
-        for file, path, appends in _open_for_writing(only_appending=not control.enabled):
-            if appends:
-                interceptor.watch(file, path)
-            else:
-                interceptor.watch_position(file, path)
+        machine = self._session.machine
+        self._script_files.start(lambda: machine.step_count, UndoState.decode(undo_state) if undo_state else None)
+        self._update_undo_state()
         return interceptor
 
-    def _start_undo_log(self, interceptor: interception.Interceptor, encoded: bytes) -> None:
-        session = self._session
-        assert session.rank is not None
-        state = UndoState.decode(encoded) if encoded else UndoState(self._attempt, job_place(session))
-        self._attempt = state.attempt
-        self._postponed = PostponedFiles(
-            state.postponed, SetAside(state.place, state.aside_name), session.log
-        )
-        log = UndoLog(state.place, state.attempt, rank=session.rank, worker=session.worker, warn=session.log)
-        log.step = session.machine.step_count
-        interceptor.undo_log = log
-        stop_signal.handler_context = self._handler_context
-        stop_signal.uninterruptible = interception.WRITING_CODE
-        self._update_undo_state()
-
     def _update_undo_state(self) -> None:
-        postponed = self._postponed
+        state = self._script_files.state()
+        postponed = self._script_files.postponed
         assert postponed is not None and self._interceptor is not None
-        self._undo_state = UndoState.of(self._attempt, postponed).encode()
+        self._undo_state = b"" if state is None else state.encode()
         self.has_postponed_files = bool(postponed.files)
         self._interceptor.make_room = postponed.make_room if postponed.files else None
 
@@ -334,7 +288,7 @@ class FileJournal:
     def _forgive(self, path: str) -> bool:
         """Let the rotation of numbered files find one missing after a resume, or the job would always fail there.
 
-        A resume cannot bring back what the job has removed since its checkpoint.
+        A resume cannot bring back a file that the job has removed, if no version of it could be kept.
         """
         if not (self._resumed and checkpoints.is_numbered(path)) or path in self._forgiven:
             return False
@@ -350,36 +304,50 @@ class FileJournal:
         self._excepthook(kind, error, trace)
 
 
-def attempt_name(session: Session) -> str:
-    """Return the name of the undo logs of the session's generation, which must be a fresh one for it to be used."""
-    spec, generation = session.link.welcome.checkpoints, session.machine.generation
-    return "" if spec is None or generation is None else f"{spec.run}-g{generation.number}"
+def undo_lost_segment(record: CommitRecord, step: int, script_files: ScriptFiles) -> list[str]:
+    """In a replacement, undo what no replay can skip. Returns why the files may differ from an undisturbed run's."""
+    journal = SegmentJournal.decode(record.journal)
+    directories = {operation.path for operation in journal.operations if operation.effect is Effect.MKDIR}
+    reasons = script_files.undo_lost_step(step, directories, UndoState.decode(record.undo) if record.undo else None)
+    return reasons + undo_rows(without_undone(journal, script_files))
 
 
-def job_place(session: Session) -> JobPlace:
-    """Return the directories of a job with checkpoints."""
-    return JobPlace(
-        os.path.realpath(launch.original().directory), os.path.realpath(session.checkpoints.directory)
-    )
-
-
-def at_exit() -> None:
-    """Complete the undo log. Register this before the script's own exit handlers, so that it runs after them."""
-    if (interceptor := interception.installed()) is not None and (log := interceptor.undo_log) is not None:
-        interceptor.end_segment()  # the patches of open files would not survive the interpreter's finalization
-        interceptor.undo_log = None
-        log.close()
-
-
-def _note_creations(log: UndoLog, journal: SegmentJournal) -> None:
-    """Log again what the lost rank has created, because its own log may lack the end."""
+def undo_rows(journal: SegmentJournal) -> list[str]:
+    """Undo the journal's changes of SQLite rows. Returns the reasons for an inexact result."""
+    changes: dict[str, list[str]] = {}
+    failures = []
     for operation in journal.operations:
-        is_creation = operation.effect in CREATIONS or operation.effect is Effect.WRITE
-        if is_creation and operation.creates_file and not operation.error:
-            log.note(
-                LoggedEffect.ENSURE if operation.effect is Effect.MKDIR else LoggedEffect.CREATE,
-                operation.path,
-            )
+        if operation.effect is Effect.ROWS:
+            changes.setdefault(operation.path, []).append(operation.target)
+        elif operation.effect is Effect.STATEMENT:
+            failures.append((operation.path, operation.target))
+    failures += [(path, reason) for path in changes if (reason := rows.undo_changes(path, changes[path]))]
+    return [f"the lost rank's last changes of {path} may be repeated or lost: {reason}" for path, reason in failures]
+
+
+def without_undone(journal: SegmentJournal, script_files: ScriptFiles) -> SegmentJournal:
+    """Leave out the operations that have been undone, and that the replacement therefore really repeats."""
+    undone = script_files.undone_paths
+    has_logged_programs = LoggedEffect.PROGRAM in script_files.lost.found.notes
+
+    def is_undone(operation: FileOperation) -> bool:
+        if operation.effect is Effect.PROGRAM:
+            return has_logged_programs
+        return operation.effect is not Effect.MKDIR and not undone.isdisjoint((operation.path, operation.victim))
+
+    journal.operations = [operation for operation in journal.operations if not is_undone(operation)]
+    return journal
+
+
+def _log_inherited(journal: SegmentJournal) -> None:
+    """Log again what the lost rank has created and appended, because its node may have taken the end of its log."""
+    step = tracker.current_step()
+    for operation in (operation for operation in journal.operations if not operation.error):
+        before = operation.before.get(operation.path)
+        if operation.effect in APPENDS and before is not None:
+            tracker.add(step, LoggedEffect.APPEND, operation.path, start=before.size_bytes, is_journaled=True)
+        elif (operation.effect in CREATIONS or operation.effect is Effect.WRITE) and operation.creates_file:
+            tracker.add(step, LoggedEffect.ENSURE, operation.path, is_journaled=True)
 
 
 def _written_maps(started_ns: int) -> list[str]:
@@ -390,29 +358,7 @@ def _written_maps(started_ns: int) -> list[str]:
         for path in mapped
         # SQLite maps the index of its write-ahead log, and rebuilds it after a crash.
         if not path.endswith("-shm")
-        and interception.covers(path)
+        and covers(path)
         and (found := paths.status(path))
         and found.st_mtime_ns >= started_ns
     ]
-
-
-def _open_for_writing(*, only_appending: bool) -> Iterator[tuple[Any, str, bool]]:
-    """Yield the outermost object and the path of each file that the setup or a restore has opened, and if it appends."""
-    written = {}
-    logs = {handler.baseFilename for handler in live_file_handlers()}
-    for descriptor in map(int, os.listdir("/proc/self/fd")):
-        with contextlib.suppress(OSError):  # closed meanwhile
-            path = os.readlink(f"/proc/self/fd/{descriptor}")
-            flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) if descriptor > 2 else 0
-            appends = bool(flags & os.O_APPEND)
-            is_wanted = appends or (flags & os.O_WRONLY and not only_appending)
-            if is_wanted and path not in logs and interception.covers(path) and os.path.isfile(path):
-                written[descriptor] = (path, appends)
-    if not written:
-        return
-    layers = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO)
-    opened: list[Any] = [found for found in tracked_objects() if type(found) in layers]
-    for file in sorted(opened, key=lambda file: layers.index(type(file))):
-        with contextlib.suppress(OSError, ValueError, AttributeError):  # closed, or in memory
-            if (description := written.pop(file.fileno(), None)) is not None:
-                yield file, *description

@@ -123,13 +123,14 @@ class WorkerPool:
 
     def receive(self, timeout_s: float | None) -> tuple[Any, Any]:
         """Return the next reply as PyTorch's worker sent it. Raises queue.Empty."""
-        self._wake()
+        processes = self._wake()
         while (position := self._next_ready()) is None:
             self._collect(timeout_s)
         number, message, is_request = self._pending[position]
         del self._pending[position]
         worker = self._workers[number]
         receipt, data = worker.replies.popleft()
+        processes.note_delivery(number)
         shared_values.merge(receipt.shared)
         worker.ended, worker.obstacle = receipt.ended, receipt.obstacle
         self._omission = self._omission or (receipt.omission and f"worker {number}: {receipt.omission}")

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import os
 import queue
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -16,7 +18,10 @@ from torch.utils.data import _utils
 from keepstep.transparent.loaders.copies import keeper
 from keepstep.transparent.loaders.detaching import Buffer
 from keepstep.transparent.loaders.progress import Progress
-from keepstep.transparent.loaders.worker import WorkerStart, run_worker
+from keepstep.transparent.loaders.worker import WorkerStart, batch_names, run_worker
+from keepstep.transparent import sandbox
+from keepstep.transparent.loaders import scope
+from keepstep.transparent.undo.tracker import tracker
 from keepstep.transparent.process import clocks
 from keepstep.transparent.snapshot.rules import declaring_functions
 from keepstep.worker.process.loader_processes import stop_workers
@@ -37,6 +42,10 @@ class Processes:
         self._pin_thread: threading.Thread | None = None
         self._pin_done = threading.Event()
         self._is_watched = False
+        self._name = f"{os.getpid()}-{time.monotonic_ns()}"
+        self._batches: dict[int, Iterator[str]] = {}
+        if not sandbox.active() and scope.is_recording:  # forked workers write to the files that are open now
+            tracker.watch_open_files(only_once=True)
 
     def start(
         self, number: int, loop: Callable[..., None], arguments: tuple[Any, ...], progress: Progress | None
@@ -53,11 +62,16 @@ class Processes:
         queues = (requests, self._results, self._done)
         worker = self._context.Process(
             target=run_worker,
-            args=(loop, arguments, number, queues, start, declaring_functions, clocks.offsets()),
+            args=(loop, arguments, number, queues, start, declaring_functions, clocks.offsets(), self._name),
         )
         worker.daemon = True
         worker.start()
+        self._batches[number] = batch_names(self._name, number)
         self.workers[number], self.requests[number] = worker, requests
+
+    def note_delivery(self, number: int) -> None:
+        """Note that the script gets a worker's next reply, so that what it wrote for that belongs to this step."""
+        tracker.note_delivery(next(self._batches[number]))
 
     def watch(self) -> None:
         """Have `receive` report the death of a worker."""
@@ -97,6 +111,7 @@ class Processes:
 
     def finish(self) -> None:
         """Tell the workers that no more batches are needed."""
+        tracker.note_delivery(f"{self._name}/")
         self._release()
         self._done.set()
 

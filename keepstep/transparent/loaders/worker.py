@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import itertools
 import multiprocessing
 import queue
 import sys
@@ -35,6 +36,7 @@ from keepstep.transparent.loaders.progress import (
 )
 from keepstep.transparent.loaders.seeds import Seed, StreamSeeds
 from keepstep.transparent.process import clocks
+from keepstep.transparent.undo.tracker import tracker
 
 CHECKPOINT_S, CHECKPOINT_MESSAGES = 0.25, 32  # a checkpoint is due after either
 WORK_PER_COST = 30  # but checkpoints take at most about 3% of the worker's time
@@ -84,14 +86,16 @@ def run_worker(
     start: WorkerStart | None,
     declaring_functions: Sequence[Callable[[], None]],
     clock_offsets_ns: Mapping[int, int],
+    name: str,
 ) -> None:
-    """Run `loop`. With `start`, first repeat what an earlier worker had done."""
+    """Run `loop`. With `start`, first repeat what an earlier worker had done. The undo log knows its loader by `name`."""
     scope.in_worker = True
+    tracker.become_loader_worker()
     clocks.set_offsets(clock_offsets_ns)
     for declare in declaring_functions:
         declare()
     requests, results, done = queues
-    channel = _Channel(number, requests, results, roots_of(arguments), start)
+    channel = _Channel(number, requests, results, roots_of(arguments), start, name)
     kind, dataset, *others = arguments
     # Only a spawned worker shuts down its interpreter. A restore waits for the workers that it stops.
     is_spawned = multiprocessing.get_start_method() == "spawn"
@@ -99,12 +103,25 @@ def run_worker(
         loop(kind, [dataset] if _takes_holder(loop) else dataset, channel, channel, done, *others)
 
 
+def batch_names(loader: str, worker: int) -> Iterator[str]:
+    """Yield the `LoggedChange.batch` of each of a worker's replies."""
+    return (f"{loader}/{worker}-{count}" for count in itertools.count())
+
+
+def _drop_rows(is_repeating: bool) -> None:
+    """An earlier worker has written the rows of the batches that this one repeats."""
+    tracker.divert = (lambda descriptor, data: None) if is_repeating else None
+
+
 class _Channel:
     """Stands in for both queues of the worker loop."""
 
     def __init__(
-        self, number: int, requests: Any, results: Any, roots: Mapping[str, object], start: WorkerStart | None
+        self, number: int, requests: Any, results: Any, roots: Mapping[str, object], start: WorkerStart | None, name: str
     ) -> None:
+        self._batches = batch_names(name, number)
+        tracker.batch = next(self._batches)
+        _drop_rows(start is not None)
         self._number, self._requests, self._results, self._roots = number, requests, results, roots
         self._repeated = self._counted(self._repeat(start)) if start else None
         self._loop: Mapping[str, Any] = {}
@@ -132,6 +149,7 @@ class _Channel:
             self._loop = frame.f_locals
             if (message := next(self._repeated, None)) is None:
                 self._repeated, self._loop = None, {}
+                _drop_rows(False)
                 self._results.put((CaughtUp(self._number, self._doubt, self._other_checksum), None))
         if message is None:
             message = self._requests.get(timeout=timeout)
@@ -139,6 +157,7 @@ class _Channel:
                 if message.left_shadow_root is not None:
                     sandbox.reopen_real_files(message.left_shadow_root)
                 self._repeated = self._counted(self._repeat_entries(message.entries))
+                _drop_rows(True)
                 raise queue.Empty  # the loop asks again
             if isinstance(message, StopRecording):
                 self._is_recording = False
@@ -158,6 +177,7 @@ class _Channel:
 
     def put(self, reply: tuple[Any, Any]) -> None:
         key, data = reply
+        tracker.flush()
         seeds = self._finish_seeds()
         # torchdata sends (batch, worker, changes of the dataset's state).
         batch = (
@@ -188,6 +208,7 @@ class _Channel:
                 offer,
             )
             self._results.put((receipt, data))
+            tracker.batch = next(self._batches)
 
     def cancel_join_thread(self) -> None:
         self._results.cancel_join_thread()

@@ -104,6 +104,7 @@ class RecoveryThread:
         self.early_abort = EarlyAbort(session, reconnector, tensors, mirror)
         self.receiver: Receiver | None = None
         self.journal_of: Callable[[int], Sequence[bytes]] = lambda step: ()
+        self.on_voted: Callable[[int], None] = lambda generation: None
         self.verification_due = False
         self.unverified_courses: set[Course] = set()
 
@@ -195,6 +196,7 @@ class RecoveryThread:
         self._has_voted = True
         if not exchange_votes(session, generation, vote, connect_s=self._connect_s, in_step=False):
             return
+        self.on_voted(generation.number)
         with session.lock:
             recovery_plan = session.machine.recovery_plan
             sources = session.machine.sources

@@ -17,7 +17,8 @@ from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
 from keepstep.transparent.external import takeovers
 from keepstep.transparent.journal.lost_output import why_output_is_lost
 from keepstep.transparent.journal.operations import SegmentJournal
-from keepstep.transparent.undo.rows import undo_changes
+from keepstep.transparent.journal.service import undo_lost_segment
+from keepstep.transparent.undo.service import ScriptFiles
 from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import RestoreError, list_reasons
@@ -61,6 +62,7 @@ class Replacement(StateSource):
         recovery: RecoveryThread,
         rebuilder: TransparentRebuilder,
         codec: RecordCodec,
+        script_files: ScriptFiles,
         rank: int,
         on_restored: Callable[[CommitRecord, Optimizer], None],
     ) -> None:
@@ -69,6 +71,7 @@ class Replacement(StateSource):
         self._recovery = recovery
         self._rebuilder = rebuilder
         self._codec = codec
+        self._script_files = script_files
         self._rank = rank
         self._on_restored = on_restored
         self._migration = TransparentMigrationTarget(session, rank) if session.prepare is not None else None
@@ -155,10 +158,11 @@ class Replacement(StateSource):
         journal = SegmentJournal.decode(self.record.journal)
         if lost_output := why_output_is_lost(self.record.outputs, journal):
             self.mark_inexact(lost_output)
+        # This precedes the restore, which opens the files, and the handover, which would take some for removed.
+        for reason in undo_lost_segment(self.record, self.record.state.step + 1, self._script_files):
+            self.mark_inexact(reason)
         leave_sandbox(self._session)
         process_inputs().reads.continue_record(History.decode(route.files).started_ns)
-        # This precedes the restore, in which an external resource may look at what its database holds.
-        undo_changes(journal, self.mark_inexact)
 
     def load_tensors(self, optimizer: Optimizer) -> MirrorSource | None:
         """Let the recovery thread get the tensors, and carry out any rebuild that it requests."""

@@ -39,6 +39,7 @@ from keepstep.transparent.records import CommitRecord
 from keepstep.transparent.sandbox.network.answers import answer_log
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.takeover.warmup import Restored, WarmUp
+from keepstep.transparent.undo.threads import write_waiting_records
 
 
 class TakeoverPhase(enum.Enum):
@@ -163,6 +164,7 @@ class Takeover:
 def leave_sandbox(session: TransparentSession, *, keeps_own_names: bool = False) -> None:
     """Give a process that becomes a rank the real files and the console. A drill never leaves the sandbox."""
     session.exit_if_sandbox_is_damaged()
+    write_waiting_records()
     notices = sandbox.leave(keeps_own_names=keeps_own_names)
     interception.install()
     launch.end_warm_up()

@@ -22,11 +22,12 @@ _IGNORED = re.compile(
 )
 _TEMPORARY_NAME = re.compile(r"tmp|temp(?![a-z])|temporary|\.part|\.incomplete|^\.|~$", re.IGNORECASE)
 _MAX_LOCK_BYTES = 256
+REPLAY_COPIES = "keepstep-repeated-"  # starts the name of their directory
 
 
 def is_ignored(path: str) -> bool:
     """Whether a canonical path is left out wherever it is, and whoever changes it."""
-    if _IGNORED.search(path):
+    if _IGNORED.search(path) or REPLAY_COPIES in path:
         return True
     # Other processes wait for a lock, so a replacement must really take it. A lock holds at most its owner's name.
     if not path.endswith(".lock"):

@@ -18,7 +18,6 @@ from dataclasses import dataclass, field
 
 from keepstep.checkpoint import undo_log
 from keepstep.checkpoint.undo_log import FileIdentity, LoggedEffect
-from keepstep.transparent import sandbox
 from keepstep.transparent.sandbox import checkpoints, paths
 from keepstep.transparent.sandbox.originals import files, posix
 from keepstep.transparent.undo import rows, storage
@@ -147,10 +146,8 @@ class FileUndo:
             self.result.cuts[path] = ranges
 
     def _undo_in_place(self, path: str, file: TrackedFile) -> None:
-        if file.rows:
-            with sandbox.real_files_for_native_code():
-                if reason := rows.undo_changes(path, [change.target for change in file.rows]):
-                    self.result.left[path] = reason
+        if file.rows and (reason := rows.undo_changes(path, [change.target for change in file.rows])):
+            self.result.left[path] = reason
         if file.updates and (found := paths.status(path)) is not None:
             opened = FileIdentity(*file.updates[0].identity)
             if (found.st_size, found.st_mtime_ns) != (opened.size_bytes, opened.modified_ns):

@@ -174,7 +174,8 @@ class ChangeCollector:
             if entry.kind is LoggedEffect.FINISHED:
                 found.finished_step = step
             elif entry.kind is LoggedEffect.UNRECORDED:
-                found.warn(f"the undo log is incomplete ({entry.target})")
+                if self._limit is not None or not entry.is_journaled:  # a replay reports those itself
+                    found.warn(f"the undo log is incomplete ({entry.target})")
             elif not entry.path:
                 found.notes += {entry.kind.value} - set(found.notes)
             elif not coverage.is_ignored(entry.path) and (change := self._located(log, entry, step, order)):

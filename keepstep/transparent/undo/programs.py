@@ -23,7 +23,7 @@ from keepstep.patching.patches import Patches
 from keepstep.transparent.sandbox import places
 from keepstep.transparent.sandbox.libc.hooks import RecordingHooks
 from keepstep.transparent.undo import callers, coverage, open_files
-from keepstep.transparent.undo.tracker import ChangeTracker, TrackerRole
+from keepstep.transparent.undo.tracker import ChangeTracker
 
 STEP_VARIABLE = "KEEPSTEP_CHANGE_STEP"
 # These start compilers and services, whose files are their own.
@@ -51,7 +51,7 @@ class ProgramRecorder:
     def _variables(self, program: str | None, environment: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
         """Return what a program's environment needs, or nothing if it is to run as it is."""
         tracker = self._tracker
-        step = None if tracker.role is TrackerRole.LOADER_WORKER else tracker.step_of_caller()
+        step = tracker.step_of_change()
         if step is None or callers.nearest_package() in _EXEMPT_CALLERS:
             return {}
         with tracker.suspended:

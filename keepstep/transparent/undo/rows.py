@@ -14,6 +14,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from keepstep.transparent import sandbox
+
 LOCK_WAIT_S = 30.0
 MAX_ROW_BYTES = 4 << 20  # of all rows that a connection changes in a segment
 TOO_LARGE = "?"  # stands for a longer value
@@ -85,8 +87,11 @@ def undo_changes(path: str, encoded: Iterable[str]) -> str | None:
     histories = _histories([change for text in encoded for change in _decode(text)])
     address = f"file:{urllib.parse.quote(path)}?mode=rw"
     try:
-        database = sqlite3.Connection(address, timeout=LOCK_WAIT_S, uri=True)
-        with contextlib.closing(database), database:
+        with (
+            sandbox.real_files_for_native_code(),
+            contextlib.closing(sqlite3.Connection(address, timeout=LOCK_WAIT_S, uri=True)) as database,
+            database,
+        ):
             database.execute("PRAGMA foreign_keys = OFF")
             database.execute("BEGIN IMMEDIATE")
             _restore(database, histories)

@@ -83,6 +83,11 @@ class WriterThreads:
             self._awaited[thread] = count + 1 if thread in busy else 0
 
 
+def write_waiting_records() -> None:
+    """Call before leaving the sandbox, so that the warm-up's log records do not reach the real files."""
+    WriterThreads().settle(0)
+
+
 def _is_file_listener(thread: threading.Thread) -> bool:
     listener = getattr(getattr(thread, "_target", None), "__self__", None)
     is_listener = isinstance(listener, getattr(sys.modules.get("logging.handlers"), "QueueListener", ()))

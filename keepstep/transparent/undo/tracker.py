@@ -31,7 +31,7 @@ from keepstep.transparent.undo.threads import WriterThreads
 from keepstep.worker.process.forked_children import ThreadLocal
 from keepstep.worker.process.inputs.setup_recorder import WRITE_FLAGS
 
-_SCRATCH = rf"/keepstep-(sandbox|repeated)-|/{re.escape(HIDDEN_VERSIONS)}"
+_SCRATCH = rf"/keepstep-sandbox-|/{re.escape(HIDDEN_VERSIONS)}"
 
 
 class TrackerRole(enum.Enum):
@@ -65,6 +65,7 @@ class ChangeTracker:
         divert: If set, gets the descriptor and the bytes of each write instead of the file.
         is_journaled: Returns whether the journal has the calling thread's changes.
         on_append: Makes each append that `divert` does not take.
+        names: By descriptor, the name of each open file in the journal.
         on_read: If set, gets the argument of each call that opens a file to read it.
     """
 
@@ -78,6 +79,7 @@ class ChangeTracker:
         self.divert: Callable[[int, bytes], None] | None = None
         self.is_journaled: Callable[[], bool] = lambda: False
         self.on_append: WriteHook = lambda descriptor, data, write: write()
+        self.names: dict[int, str] = {}
         self.on_read: Callable[[Any], None] | None = None
         self.suspended = Suspension()
         self.patches: Patches | None = None
@@ -113,8 +115,10 @@ class ChangeTracker:
         patches.spread()
         native.install(self._call_native, patches, writers=True)
 
-    def watch_open_files(self) -> None:
+    def watch_open_files(self, *, only_once: bool = False) -> None:
         """See the writes to the files that the setup or a restore has opened."""
+        if only_once and self.patches is not None:
+            return
         self.install()
         descriptors = set(open_files.written_descriptors())
         known = {raw.fileno(): file for file in list(self._files) if (raw := raw_of(file)) is not None}
@@ -154,6 +158,14 @@ class ChangeTracker:
             if not self.threads.is_busy(opener):
                 with contextlib.suppress(OSError, ValueError):  # the script's next write reports it
                     file.flush()
+
+    def renew_names(self) -> None:
+        """Give `names` those that the files have now."""
+        for descriptor in list(self.names):
+            try:
+                self.names[descriptor] = coverage.path_of(descriptor)
+            except OSError:
+                self.names.pop(descriptor, None)
 
     def open_files(self) -> list[Any]:
         return [file for file in list(self._files) if raw_of(file) is not None]
@@ -201,6 +213,10 @@ class ChangeTracker:
             return None
         return self.current_step() if self.is_journaled() else self.threads.step_of_caller(self.current_step())
 
+    def step_of_change(self) -> int | None:
+        """Like `step_of_caller`, for any change but a write to an open file."""
+        return None if self.role is TrackerRole.LOADER_WORKER else self.step_of_caller()
+
     def add(self, step: int, kind: LoggedEffect, path: str = "", **fields: Any) -> int:
         """Log an entry, and return its time."""
         fields.setdefault("time_ns", self.spool.next_time_ns())
@@ -213,15 +229,22 @@ class ChangeTracker:
 
     def note_delivery(self, batch: str) -> None:
         """Note that the script has got a batch of a loader worker. See `LoggedEffect.DELIVERED`."""
-        if self.patches is not None and self.spool.has_loader_changes():
+        if self.patches is not None and self.patches.active and self.spool.has_loader_changes():
             self.add(self.current_step(), LoggedEffect.DELIVERED, batch=batch)
 
+    def note_database(self, path: str) -> None:
+        """Call before SQLite opens a database, which it may create together with further files."""
+        if paths.status(path) is None and (subject := self._subject(path)):
+            for suffix in ("", "-journal", "-wal", "-shm"):
+                self.add(subject[0], LoggedEffect.ENSURE, path + suffix)
+
     def _is_covered(self, path: str) -> bool:
-        return not self._own_files.search(path) and coverage.covers(path)
+        # The journal must see the appends to its replay's copies.
+        return coverage.REPLAY_COPIES in path or (not self._own_files.search(path) and coverage.covers(path))
 
     def _subject(self, given: Any, dir_fd: int | None = None, *, follow: bool = False) -> tuple[int, str] | None:
         """Return the step and the canonical path of a change of a name, or None if it is not logged."""
-        if self.role is TrackerRole.LOADER_WORKER or (step := self.step_of_caller()) is None:
+        if (step := self.step_of_change()) is None:
             return None
         if (path := coverage.locate(given, dir_fd)) is None:
             return None
@@ -368,13 +391,17 @@ class ChangeTracker:
         return self.open_with(given, flags, functools.partial(original, None))
 
     def _watch(self, file: Any) -> None:
-        self._ends[file.fileno()] = os.fstat(file.fileno()).st_size
+        self._note_opened(file.fileno())
         if file not in self._files:
             self._files[file] = threading.current_thread()
             open_files.hook_writes(file, self._write, self._before_truncation)
 
-    def _watch_descriptor(self, descriptor: int) -> None:
+    def _note_opened(self, descriptor: int) -> None:
         self._ends[descriptor] = os.fstat(descriptor).st_size
+        self.names[descriptor] = coverage.path_of(descriptor)
+
+    def _watch_descriptor(self, descriptor: int) -> None:
+        self._note_opened(descriptor)
         # Pipes and sockets pass through these too, so they are patched only for a script that needs it.
         if not self._sees_descriptors and self.patches is not None:
             self._sees_descriptors = True

@@ -30,8 +30,6 @@ STOPPING_S = 300.0  # a script that trains for longer after its handler has run 
 _DEFAULT_HANDLERS = (signal.SIG_DFL, signal.default_int_handler)
 _native: Any = sys.modules["_signal"]  # `signal` looks its functions up there at each call
 
-#: Returns the context in which the script's handler runs. That is often inside `optimizer.step()`, after the save.
-handler_context: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
 #: The script's handler does not run inside these functions, which stand for calls that no handler could interrupt.
 uninterruptible: frozenset[CodeType] = frozenset()
 
@@ -83,8 +81,7 @@ class _Deferral:
             else:
                 self.handled_s.setdefault(number, clock.running_s())
                 self.released.discard(number)
-            with handler_context():
-                handler(number, frame)
+            handler(number, frame)
         else:
             _exit_by(number)
 

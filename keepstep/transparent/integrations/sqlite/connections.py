@@ -18,6 +18,8 @@ from keepstep.patching.patches import Patches
 from keepstep.transparent import sandbox
 from keepstep.transparent.integrations.sqlite.recorder import RowRecorder, add_notice, verb_of
 from keepstep.transparent.journal import interception
+from keepstep.transparent.undo.coverage import covers
+from keepstep.transparent.undo.tracker import tracker
 
 _PARAMETERS = (
     "timeout",
@@ -144,7 +146,8 @@ class JournaledConnection(sqlite3.Connection):
             original(name, value)
 
     def _commit_with(self, original: Any, *arguments: Any) -> Any:
-        self.keepstep_state.recorder.before_commit()
+        if (state := getattr(self, "keepstep_state", None)) is not None:  # a reopened one gets it back last
+            state.recorder.before_commit()
         return original(*arguments)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
@@ -187,9 +190,10 @@ def _connect(original: Any, /, database: Any, *args: Any, **kwargs: Any) -> Any:
     options = dict(zip(_PARAMETERS, args, strict=False), **kwargs)
     path = _file_of(os.fsdecode(database), is_uri=bool(options.get("uri")))
     with interception.bypassed():
-        is_covered = path is not None and interception.covers(path)
+        is_covered = path is not None and covers(path)
     if path is None or not is_covered or _is_opened_by_tracker():
         return original(database, *args, **kwargs)
+    tracker.note_database(path)
     factory = options.pop("factory", sqlite3.Connection)
     reopened = getattr(factory, "reopened_connection", None)
     if factory is not sqlite3.Connection and reopened is None:
@@ -228,7 +232,9 @@ def reopen(connection: JournaledConnection, path: str, options: dict[str, Any]) 
 
 
 def install(patches: Patches) -> None:
-    """Patch `connect` under both of its names. SQLAlchemy uses the second."""
+    """Patch `connect` under both of its names. SQLAlchemy uses the second. Either mode may come first."""
+    if "lastrowid" in vars(JournaledCursor):
+        return
     for name in CURSOR_RESULTS:
         patches.assign(JournaledCursor, name, _cursor_result(name))
     for name in _REGISTRATIONS:

@@ -15,7 +15,10 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from keepstep.transparent import notices
-from keepstep.transparent.journal import interception, rows
+from keepstep.transparent.journal import interception
+from keepstep.checkpoint.undo_log import LoggedEffect
+from keepstep.transparent.undo import rows
+from keepstep.transparent.undo.tracker import tracker
 from keepstep.transparent.journal.operations import Effect
 from keepstep.transparent.undo.rows import MAX_ROW_BYTES, ROWID, RowChange, TableShape, quoted
 
@@ -36,7 +39,6 @@ _ROW_STATES = {"INSERT": ("NEW",), "UPDATE": ("OLD", "NEW"), "DELETE": ("OLD",)}
 
 _SCHEMA = "the script changes its schema during training"
 _TOO_MANY = f"a step changes more than {MAX_ROWS:,} rows or {MAX_ROW_BYTES >> 20} MiB"
-_OTHER_THREAD = "another thread writes to it"
 _UNSEEN = (
     "its changes cannot be seen, as with triggers, virtual tables, attached databases or autocommit=False"
 )
@@ -101,8 +103,8 @@ class RowRecorder:
         self._uncommitted: list[RowChange] = []
         self._seen_changes = 0
         self._trace = _TraceFilter()
-        # These count within the journal's segment of this number.
-        self._segment = -1
+        # These count within this step.
+        self._counted_step: int | None = None
         self._row_count = 0
         self._row_bytes = 0
         self._reported: set[str] = set()
@@ -114,14 +116,14 @@ class RowRecorder:
         may_write = is_script or verb in _WRITES
         may_define = is_script or verb in ("CREATE", "ALTER", "DROP")
         alters = may_define and _ALTERS.search(sql) is not None
-        is_journaled = self._journal() is not None
+        is_logged = self._step() is not None
         if is_script or verb in ("COMMIT", "END", "RELEASE"):
             self.before_commit()
         if alters or (may_define and _CREATES.search(sql)):
             self._report(_SCHEMA)
         # A trigger that names a column would keep the script from dropping it.
         self._prepare(
-            needs_triggers=is_journaled and not (alters or self._is_full),
+            needs_triggers=is_logged and not (alters or self._is_full),
             may_write=may_write or verb in _BEGINNINGS,
         )
         if may_write and not self._sees_replaced_rows and _REPLACES.search(sql):
@@ -146,42 +148,44 @@ class RowRecorder:
         sqlite3.Connection.set_trace_callback(self._connection(), None if callback is None else self._trace)
 
     def before_commit(self) -> None:
-        """Journal the rows of the open transaction."""
-        if (journal := self._journal()) is not None and self._uncommitted:
-            journal.announce(Effect.ROWS, self._path, rows.encode(self._uncommitted))
+        """Log the rows of the open transaction."""
+        if (step := self._step()) is not None and self._uncommitted:
+            encoded = rows.encode(self._uncommitted)
+            tracker.add(step, LoggedEffect.ROWS, self._path, target=encoded)
+            self._announce(Effect.ROWS, encoded)
         self._uncommitted = []
 
-    def _journal(self) -> interception.Interceptor | None:
-        """Return the journal if it covers the caller, and forget the rows of earlier segments."""
-        journal = interception.installed()
-        if journal is None or not journal.is_journaled():
-            return None
-        if journal.segment_count != self._segment:
-            self._segment = journal.segment_count
+    def _announce(self, effect: Effect, text: str) -> None:
+        if (journal := interception.installed()) is not None and journal.is_journaled():
+            journal.announce(effect, self._path, text)
+
+    def _step(self) -> int | None:
+        """Return the step of the caller's changes if they are logged, and forget the rows of earlier steps."""
+        step = tracker.step_of_change()
+        if step is not None and step != self._counted_step:
+            self._counted_step = step
             self._row_count = self._row_bytes = 0
             self._uncommitted = []
             self._reported = set()
-        return journal
+        return step
 
     @property
     def _is_full(self) -> bool:
         return self._row_count > MAX_ROWS or self._row_bytes > MAX_ROW_BYTES
 
     def _report(self, reason: str) -> None:
-        """Tell the status, and a replacement of this segment, about a change that cannot be undone."""
-        if (journal := self._journal()) is None:
-            if (installed := interception.installed()) is not None and installed.writer is not None:
-                add_notice(self._path, _OTHER_THREAD)
-        elif reason not in self._reported:
+        """Tell the status, a replacement and a resume about a change that cannot be undone."""
+        if (step := self._step()) is not None and reason not in self._reported:
             self._reported.add(reason)
             add_notice(self._path, reason)
-            journal.announce(Effect.STATEMENT, self._path, reason)
+            tracker.add(step, LoggedEffect.UNRECORDED, target=f"of {self._path}, because {reason}")
+            self._announce(Effect.STATEMENT, reason)
 
     def _on_row(self, table: int, is_added: int, is_counted: int, *values: Any) -> None:
         """Called by the triggers."""
         self._trace.release(dropped_count=2)  # the start of the trigger, and its statement
         self._seen_changes += is_counted
-        if self._journal() is None or self._is_full:
+        if self._step() is None or self._is_full:
             self._report(_TOO_MANY)
             return
         self._row_count += is_counted

@@ -96,7 +96,10 @@ LEFT_OUT: dict[str, dict[str, str]] = {
     "keepstep.transparent.collectives.async_saves.save_queue.SaveFuture": dict.fromkeys(
         ("_condition", "_waiters", "_result", "_exception"), _REBUILT
     ),
-    "_io.FileIO": {"name": "the description has the path"},
+    "_io.FileIO": {
+        "name": "the description has the path",
+        **dict.fromkeys(("write", "truncate"), "each process has its own hooks for the undo log"),
+    },
     "_io.TextIOWrapper": {
         "mode": "the description has it",
         "_io.IncrementalNewlineDecoder": _CODEC,
