@@ -248,7 +248,7 @@ class Agent:
                 watch_health(self._config.health, self._health_filter.submit),
                 self._controller.fail_after_outage(self._config.controller_timeout_s, self._completed_steps),
                 self._follower.run(),
-                self._remove_stale_locks(),
+                self._remove_leftovers(),
             ):
                 self._tasks.spawn(work)
             await self._tasks.wait_ended()
@@ -591,11 +591,14 @@ class Agent:
         if self._held_exits[event.worker] is asyncio.current_task():
             del self._held_exits[event.worker]
 
-    async def _remove_stale_locks(self) -> None:
+    async def _remove_leftovers(self) -> None:
         """Poll, because the agent does not see the exits of drills and of its workers' children."""
         while True:
             await tick(stale_locks.SWEEP_INTERVAL_S)
-            if (segments := self._dirs.segments) is not None and stale_locks.notes_of_dead(segments):
+            if (segments := self._dirs.segments) is None:
+                continue
+            await asyncio.to_thread(cleanup.remove_semaphores, segments, only_of_dead=True)
+            if stale_locks.notes_of_dead(segments):
                 await asyncio.to_thread(stale_locks.sweep, segments)
 
     # ---- shutdown ----

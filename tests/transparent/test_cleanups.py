@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -15,7 +16,9 @@ import psutil
 import pytest
 
 from tests.support.job import KEEPSTEP, Job, free_port
+from tests.support.lanes import ROOT
 from tests.support.users import as_user, give_to_user
+from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.root,
@@ -53,6 +56,7 @@ class IsolatedJob(Job):
         self.processes: list[psutil.Process] = []  # workers that may outlive their agent
         self.environment = {
             "PATH": os.environ["PATH"],
+            "PYTHONPATH": str(ROOT),  # the environment may have installed another checkout
             "HOME": str(folder),
             "USER": "user",
             "OMP_NUM_THREADS": "1",
@@ -203,3 +207,62 @@ def test_agent_without_any_room_ends_its_launcher_and_names_the_paths(job: Isola
     job.start("--nproc-per-node", "2", SCRIPT, "ddp", prepare=read_only)
     assert job.exit_codes() == [2]
     assert "cannot create a directory in /tmp (Read-only file system), /var/tmp" in job.output
+
+
+NAMED_BATCHES = """
+import multiprocessing, os, sys, time, torch
+
+def share_by_name(worker=None):
+    torch.multiprocessing.set_sharing_strategy("file_system")
+
+if __name__ == "__main__":
+    share_by_name()
+    multiprocessing.set_start_method(sys.argv[1])
+    early_lock = multiprocessing.Lock()
+    torch.distributed.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for batch in torch.utils.data.DataLoader(torch.zeros(999, 4), num_workers=1, worker_init_fn=share_by_name):
+        model(batch).sum().backward()
+        optimizer.step()
+        time.sleep(0 if os.path.exists("hurry") else 0.3)
+"""
+
+
+@pytest.mark.parametrize(
+    ("method", "ending"), [("fork", "stop"), ("spawn", "stop"), ("forkserver", "finish")]
+)
+def test_batches_and_semaphores_of_loader_workers_end_with_their_processes(job, method, ending, request):
+    (job.folder / "train.py").write_text(NAMED_BATCHES)
+    job.start(
+        "--nproc-per-node", "2", "--spares", "1", "--preload", "torch,torch._dynamo", "train.py", method
+    )
+    job.until(lambda: "recoveries are verified" in job.output, "a drill")
+    # The descriptor keeps the job's own /dev/shm after its end.
+    memory = os.open(f"/proc/{job.process.pid}/root/dev/shm", os.O_RDONLY)
+    request.addfinalizer(lambda: os.close(memory))
+
+    def creators() -> set[int]:
+        """Return the PIDs in the files' names. A name without one gets a PID that cannot exist."""
+        names = [name for name in os.listdir(memory) if name.startswith(("torch_", "sem."))]
+        return {int(found[1]) if (found := re.search(r"(?:^torch_|\+)(\d+)", name)) else -1 for name in names}
+
+    for kills in (1, 2):  # the second victim has started its loader in the sandbox
+        job.await_steps()
+        (victim,) = job.pids("playing", 1)
+        ended = {
+            pid for pid in creators() if not psutil.pid_exists(pid)
+        }  # drills, and warm-ups' loader workers
+        ended |= {victim, *(child.pid for child in psutil.Process(victim).children(recursive=True))}
+        os.kill(victim, signal.SIGKILL)
+        job.until(lambda kills=kills: job.output.count(" resolved") >= kills, "the recovery")
+        wait_until(lambda ended=ended: not ended & creators(), 30, "their removal", details=creators)
+    job.await_steps()
+    assert creators() and (method == "fork" or job.pids("playing") <= creators())
+
+    if ending == "stop":
+        job.process.terminate()
+    else:
+        (job.folder / "hurry").touch()
+    assert job.exit_codes() == [128 + signal.SIGTERM if ending == "stop" else 0], job.output
+    assert os.listdir(memory) == []

@@ -29,6 +29,7 @@ SOCKETS = Path("/tmp")
 _MAX_SOCKET_PARENT_BYTES = 50
 PREFIX = "keepstep-"
 SWEEP_DEADLINE_S = 3.0
+MANAGER_WAIT_S = 5.0  # torch_shm_manager cleans up 2 s after its last client has ended
 
 log = logging.getLogger(__name__)
 
@@ -113,10 +114,18 @@ def remove(folder: Path) -> None:
     stale_locks.sweep(folder)
     shutil.rmtree(folder, ignore_errors=True)
     if folder.parent.name.startswith(PREFIX):
-        for semaphore in SHARED_MEMORY.glob(f"sem.{folder.parent.name}-{folder.name}-????????"):
-            semaphore.unlink(missing_ok=True)
+        remove_semaphores(folder)
         with contextlib.suppress(OSError):
             folder.parent.rmdir()
+
+
+def remove_semaphores(segment_dir: Path, *, only_of_dead: bool = False) -> None:
+    """Remove the semaphores of the directory's workers and drills. See `keepstep.worker.process.semaphores`."""
+    pattern = re.compile(re.escape(f"sem.{segment_dir.parent.name}-{segment_dir.name}+") + r"(\d+)-\w+")
+    with contextlib.suppress(OSError):  # the next sweep tries again
+        for found in filter(None, map(pattern.fullmatch, os.listdir(SHARED_MEMORY))):
+            if not (only_of_dead and os.path.exists(f"/proc/{found[1]}")):
+                (SHARED_MEMORY / found[0]).unlink(missing_ok=True)
 
 
 def users_of(segment_dir: Path) -> list[int]:
@@ -128,10 +137,25 @@ def _uses(segment_dir: Path, variables: Mapping[str, str]) -> bool:
     return variables.get("KEEPSTEP_PAGE", "").startswith(f"{segment_dir}/")
 
 
+def _is_memory_manager(pid: int) -> bool:
+    """Return whether a process removes the batches that the sharing strategy `file_system` leaves in /dev/shm."""
+    return procfs.read(pid, "comm") == b"torch_shm_manag\n"  # the kernel keeps 15 characters
+
+
 def kill_users_of(segment_dir: Path) -> bool:
-    """Kill all processes that use the directory. Return False if some remain after SWEEP_DEADLINE_S."""
+    """Kill all processes that use the directory. Return False if some outlast SIGKILL by SWEEP_DEADLINE_S.
+
+    PyTorch's managers of shared memory get MANAGER_WAIT_S to end by themselves.
+    """
     deadline = time.monotonic() + SWEEP_DEADLINE_S
+    managers_deadline = time.monotonic() + MANAGER_WAIT_S
     while found := users_of(segment_dir):
+        if time.monotonic() < managers_deadline:
+            found = [pid for pid in found if not _is_memory_manager(pid)]
+        if not found:
+            time.sleep(0.1)
+            deadline = time.monotonic() + SWEEP_DEADLINE_S
+            continue
         if time.monotonic() > deadline:
             log.error("cannot kill processes that are stuck in the kernel: %s", found)
             return False
@@ -153,6 +177,7 @@ def kill_orphans(segment_dir: Path, living: Mapping[int, int]) -> int:
         if _uses(segment_dir, variables)
         and variables.get("KEEPSTEP_WORKER", "") not in map(str, living)
         and ((stat := procfs.stat(pid)) is None or stat.session not in living.values())
+        and not _is_memory_manager(pid)
     ]
     for pid in found:
         with contextlib.suppress(ProcessLookupError, PermissionError):

@@ -7,10 +7,10 @@ import multiprocessing.process
 import threading
 import time
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 from keepstep.worker.process.descriptor_sharing import AbstractSharing
+from keepstep.worker.process.semaphores import name_semaphores
 
 _JOIN_S = 1.0
 STOP_GRACE_S = 5.0  # as long as PyTorch waits before it terminates a worker
@@ -20,13 +20,12 @@ def configure_multiprocessing(sockets: str, page: str) -> None:
     """Set the socket directory and the semaphore prefix that multiprocessing uses here and in child
     processes.
 
-    By default each process uses its own directory and random names, which leak when it is killed. The agent
-    removes those named after its shared-memory segments (see `keepstep.agent.workers.cleanup`).
+    By default each process uses its own directory and random names, which leak when it is killed.
     """
+    name_semaphores(page)
     settings = getattr(multiprocessing.process.current_process(), "_config", None)
     if settings is not None:
         settings.setdefault("tempdir", sockets)
-        settings["semprefix"] = "/" + "-".join(Path(page).parts[-3:-1])
         settings["keepstep_sharing"] = AbstractSharing()  # a spawned child gets a copy of the settings
 
 

@@ -14,6 +14,7 @@ from importlib.machinery import BuiltinImporter, SourceFileLoader
 from types import TracebackType
 from typing import Any
 
+from keepstep.worker.process.semaphores import name_semaphores
 from keepstep.worker.process.timers import patches as timer_patches
 
 CANNOT_OPEN = 2  # Python's own exit code for a missing script
@@ -73,6 +74,8 @@ def run(command: Sequence[str], *, on_end: Callable[[bool], None] = lambda succe
     _reseed()
     _forget_own_command()
     timer_patches.install()
+    if page := os.environ.get("KEEPSTEP_PAGE"):
+        name_semaphores(page)
     words = list(command[2:])
     main = sys.modules["__main__"] = types.ModuleType("__main__")
     # Multiprocessing's name for it, under which spawned children pickle its classes.

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import multiprocessing
 import os
+import signal
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -95,6 +98,61 @@ def test_loader_semaphores_are_removed_with_their_nodes_segments(tmp_dirs: Path)
     others.touch()
     cleanup.remove(segments)
     assert not own.exists() and others.exists()
+
+
+def test_only_semaphores_of_ended_processes_are_removed_during_the_job(tmp_dirs: Path) -> None:
+    segments = cleanup.make_segment_dir("job", "node0")
+    ended = tmp_dirs / f"sem.keepstep-job-node0+{dead_pid()}-abcd_123"
+    living = tmp_dirs / f"sem.keepstep-job-node0+{os.getpid()}-abcd_123"
+    other_node = tmp_dirs / f"sem.keepstep-job-node01+{dead_pid()}-abcd_123"
+    for semaphore in (ended, living, other_node):
+        semaphore.touch()
+    cleanup.remove_semaphores(segments, only_of_dead=True)
+    assert set(tmp_dirs.glob("sem.*")) == {living, other_node}
+
+
+@pytest.mark.slow
+def test_semaphore_from_the_first_line_of_a_script_has_the_workers_name() -> None:
+    script = "import multiprocessing; lock = multiprocessing.get_context('spawn').Lock(); print(lock._semlock.name)"
+    code = f"from keepstep.worker.process.script_runner import run; run(['python', '-u', '-c', {script!r}])"
+    variables = {**os.environ, "KEEPSTEP_PAGE": "/dev/shm/keepstep-test/node/page"}
+    with subprocess.Popen([sys.executable, "-c", code], env=variables, stdout=subprocess.PIPE) as child:
+        assert child.communicate()[0].startswith(b"/keepstep-test-node+%d-" % child.pid)
+
+
+@contextlib.contextmanager
+def memory_manager(segments: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a process with the name of PyTorch's manager, which ends when its input is closed."""
+    program = segments / "torch_shm_manager"
+    program.symlink_to("/bin/sh")
+    variables = {"KEEPSTEP_PAGE": f"{segments}/page"}
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([program, "-c", "echo; read line; exit 0"], env=variables, **pipes) as manager:
+        manager.stdout.readline()
+        yield manager
+
+
+def test_manager_of_shared_memory_may_finish_after_its_client_is_killed(tmp_path: Path) -> None:
+    variables = {"KEEPSTEP_PAGE": f"{tmp_path}/page"}
+    with (
+        memory_manager(tmp_path) as manager,
+        subprocess.Popen(["/bin/sleep", "60"], env=variables, stdout=manager.stdin) as client,
+    ):
+        manager.stdin.close()
+        assert cleanup.kill_users_of(tmp_path)
+        assert (client.wait(), manager.wait()) == (-signal.SIGKILL, 0)
+
+
+def test_manager_of_shared_memory_is_killed_after_its_time(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(cleanup, "MANAGER_WAIT_S", 0.1)
+    with memory_manager(tmp_path) as manager:
+        assert cleanup.kill_users_of(tmp_path)
+        assert manager.wait() == -signal.SIGKILL
+
+
+def test_manager_of_shared_memory_is_no_orphan(tmp_path: Path) -> None:
+    with memory_manager(tmp_path):
+        assert cleanup.kill_orphans(tmp_path, {}) == 0
 
 
 def test_directories_are_removed_only_after_their_owner_exits(tmp_dirs: Path) -> None:
