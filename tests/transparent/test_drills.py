@@ -104,6 +104,7 @@ NOT_DRILLED_HERE = {
     "lightning_results.py": "writes like writes_results.py, for resumes",
     "writes_results.py": "saves like own_files.py, for resumes",
     "run_names.py": "drilled in test_run_names.py",
+    "late_run_ids.py": "drilled in test_run_names.py",
     "scoreboard.py": "a module",
     "services.py": "drilled in test_services.py",
     "shared_memory.py": "drilled in test_shared_memory.py",

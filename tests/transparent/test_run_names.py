@@ -56,3 +56,25 @@ def test_resumed_job_continues_the_folder_and_the_logs(tmp_path):
     assert_continues(run_baseline(tmp_path / "baseline", job), first, second)
     assert_one_folder_with_all_notes(second)
     assert logs_of(second) == [STEPS, STEPS]
+
+
+LATE_FILES = {f"runs/{name}/{file}" for name in ("early", "lost", "copied") for file in ("first", "last")}
+
+
+def files_of(outcome):
+    return {str(path.relative_to(outcome.outputs)) for path in outcome.outputs.glob("runs/*/*")}
+
+
+def test_replacement_keeps_the_ids_that_first_name_a_folder_during_training(tmp_path):
+    plan = [Drills(), Kill(14, ranks=(0,)), Kill(ranks=(0,), at="named"), Kill(26, ranks=(0,))]
+    assert files_of(check(tmp_path, JobDescription("late_run_ids.py"), plan)) == LATE_FILES
+
+
+def test_resumed_job_keeps_the_ids_that_first_name_a_folder_during_training(tmp_path):
+    options = ("--checkpoint-every", "4steps")
+    job = JobDescription("late_run_ids.py", options=options, checkpoints=tmp_path / "saved")
+    first = run_protected(tmp_path / "first", job, [Stop(12, saved=True)])
+    second = run_protected(tmp_path / "second", job, [Kill(26, ranks=(0,))], after=first)
+
+    assert_continues(run_baseline(tmp_path / "baseline", job), first, second)
+    assert files_of(second) == LATE_FILES

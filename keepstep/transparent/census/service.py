@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Set
 
 from keepstep.transparent import sandbox
 from keepstep.transparent.census.inventory import LibraryInventory
-from keepstep.transparent.census.setup_values import find_setup_values
+from keepstep.transparent.census.setup_values import CandidateIds, find_setup_values
 from keepstep.transparent.census.sharing import SharedObjects
 from keepstep.transparent.census.streams import StandardStreams
 from keepstep.transparent.census.watches import ABSENT, LibraryChange, Variable
@@ -51,6 +51,7 @@ class Census:
         self._streams = StandardStreams(heap)
         self._inventory: LibraryInventory | None = None
         self._shared: SharedObjects | None = None
+        self._candidates = CandidateIds(())
         self._step = 0  # of the last capture
         self._baseline_step = 0
         self._complete_step = 0  # of the last full pass
@@ -67,11 +68,17 @@ class Census:
         self._withheld_reason, self._withheld_until_step = "", 0
         self._reported: tuple[bool, str] | None = None
 
+    def note_write(self, path: str) -> None:
+        """Call with each path that the script writes, which may show a library's id. Any thread."""
+        self._candidates.note_write(path)
+
     def at_commit_point(self, step: int) -> None:
         """Look for changes and adopt them. Call just before each capture."""
         self._step = step
         with self._guarded():
             self._streams.before_capture()
+            if (values := self._candidates.take_update()) is not None:
+                self._heap.carry(values)
         if (inventory := self._inventory) is None:
             return
         with self._guarded():
@@ -173,6 +180,7 @@ class Census:
             # A replacement has taken these values from the snapshot.
             if (history := sandbox.own_history()) is not None:
                 self._heap.carry(find_setup_values(inventory, history))
+            self._candidates = CandidateIds(self._heap.carried())
 
     def _after_walk(self, new_addresses: list[Set[int]]) -> None:
         if self._shared is not None:

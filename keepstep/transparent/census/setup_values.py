@@ -3,20 +3,24 @@
 They never change, so the census would not adopt them, and a replacement would keep those of its warm-up. But many
 values must differ between processes, such as host names, ports and temporary folders. So a value is taken from the
 rank only on evidence: it names a file or folder that the setup has created, or it holds the time of the setup.
+Any other value that looks like an id becomes a candidate, for which `CandidateIds` collects later evidence.
 """
 
 from __future__ import annotations
 
 import gc
 import io
+import itertools
 import os
+import pathlib
 import re
 import socket
+import sys
 import tempfile
 import time
 import uuid
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from keepstep.transparent import notices
@@ -27,18 +31,22 @@ from keepstep.transparent.census.watches import Variable
 from keepstep.transparent.sandbox import kernel, paths
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.snapshot.interpreter.library_values import (
+    MIN_ID_CHARS,
     VALUE_TYPES,
     LibraryValue,
     Step,
+    ids_in,
     steps_from,
     text_of,
 )
 from keepstep.transparent.snapshot.modules import find
 
 MAX_VALUES = 1000
+MAX_CANDIDATES = 2000
+MAX_VARIABLE_CANDIDATES = 32
+_MAX_CHECKED_PATHS = 10_000
 MAX_SEARCHED_OBJECTS = 20_000  # for each variable
 _MAX_TEXT_CHARS = 1024
-_MIN_ID_CHARS = 6
 _CLOCK_SLACK_NS = 60 * 10**9  # another rank may have started earlier, and a file server has its own clock
 _MAX_SETUP_S = 6 * 3600  # the part of a longer setup in which libraries start
 # A time counts only with a part of its date. Six digits alone could be those of a port or an address.
@@ -47,6 +55,8 @@ _STAMP_DIGITS = (8, 10)
 _SEPARATOR = re.compile(r"(?<=\d)[-_:./ T]+(?=\d)")
 _DIGITS = re.compile(r"\d{8,}")
 _DIGIT = re.compile(r"\d")
+# Prose, templates, URLs, versions and the paths of code.
+_NO_RUN_NAME = re.compile(r"[\s{*]|://|^\d+\.\d|/python3\.|-packages/|\.pyc?$")
 _ADDRESS = re.compile(r"\d+(\.\d+){3}")
 # Version 4 of a UUID. Other hexadecimal names are often checksums, which are equal in all processes.
 _RANDOM_ID = re.compile(r"\b[\da-f]{8}-?[\da-f]{4}-?4[\da-f]{3}-?[89ab][\da-f]{3}-?[\da-f]{12}\b")
@@ -111,14 +121,30 @@ class SetupTraces:
         )
 
     def _is_id_in_name(self, text: str) -> bool:
-        """The name of a log may also include what describes the node or the process."""
         return (
-            len(text) >= _MIN_ID_CHARS
+            len(text) >= MIN_ID_CHARS
             and text in self._joined_names
             and _DIGIT.search(text) is not None
-            and text not in self._own_ids
-            and _ADDRESS.search(text) is None
+            and not self._describes_process(text)
         )
+
+    def _describes_process(self, text: str) -> bool:
+        """The name of a log may also include what describes the node or the process."""
+        return text in self._own_ids or _ADDRESS.search(text) is not None
+
+    def is_candidate(self, value: Any) -> bool:
+        """Return whether `value`, which has one of `VALUE_TYPES`, may be an id that names a file later."""
+        if type(value) not in (str, pathlib.PosixPath, uuid.UUID):
+            return False
+        text = text_of(value) or ""
+        if not MIN_ID_CHARS <= len(text) <= _MAX_TEXT_CHARS or _is_literal(value):
+            return False
+        return not _NO_RUN_NAME.search(text) and bool(ids_in(text)) and not self._describes_process(text)
+
+
+def _is_literal(value: object) -> bool:
+    """Python interns the literals that look like identifiers, and no string that is built at run time."""
+    return type(value) is str and sys.intern(value[:1] + value[1:]) is value
 
 
 def _stamps_of(second: int) -> list[str]:
@@ -141,10 +167,32 @@ def _may_be_new(path: str, started_ns: int) -> bool:
 def find_setup_values(inventory: LibraryInventory, history: History) -> list[LibraryValue]:
     """Return the values that a replacement should take from this rank. Those that it cannot take get a notice."""
     traces = SetupTraces(history)
-    holders = inventory.holders_of(VALUE_TYPES, traces.shows)
+    holders: dict[Variable, list[object]] = {}
+    candidates: dict[Variable, list[object]] = {}
+    wanted = inventory.holders_of(
+        VALUE_TYPES, lambda value: traces.shows(value) or traces.is_candidate(value)
+    )
+    for variable, values in wanted.items():
+        for value in values:
+            (holders if traces.shows(value) else candidates).setdefault(variable, []).append(value)
     for variable in _STANDARD_STREAMS:
         if type(stream := find(*variable)) is io.TextIOWrapper and traces.shows(stream):
             holders[variable] = [stream]
+    return _locate_values(holders, traces) + list(
+        itertools.islice(_locate_candidates(candidates), MAX_CANDIDATES)
+    )
+
+
+def _locate_candidates(holders: dict[Variable, list[object]]) -> Iterator[LibraryValue]:
+    """Begin with the variables that hold the fewest. One that holds many is a table of names, and no run."""
+    for variable, values in sorted(holders.items(), key=lambda item: len(item[1])):
+        if len(values) > MAX_VARIABLE_CANDIDATES:
+            return
+        for route, value in _routes(find(*variable), set(map(id, values))):
+            yield LibraryValue(*variable, route, type(value).__name__, text_of(value) or "", used_ids=())
+
+
+def _locate_values(holders: dict[Variable, list[object]], traces: SetupTraces) -> list[LibraryValue]:
     found: list[LibraryValue] = []
     for variable, values in holders.items():
         unreached = {id(value): value for value in values}
@@ -180,3 +228,34 @@ def _routes(start: object, wanted: set[int]) -> Iterator[tuple[tuple[Step, ...],
         if kinds[cls] is not CensusKind.SKIPPED and id(obj) not in seen:
             seen.add(id(obj))
             pending.extend(((*route, step), part) for step, part in steps_from(obj))
+
+
+class CandidateIds:
+    """Notes which ids of the candidates among `values` occur in the paths that the script writes."""
+
+    def __init__(self, values: Sequence[LibraryValue]) -> None:
+        self._values = list(values)
+        self._unused = {name for value in values if value.used_ids is not None for name in ids_in(value.text)}
+        self._used: list[str] = []
+        self._checked: set[str] = set()
+
+    def note_write(self, path: str) -> None:
+        """Any thread."""
+        if path in self._checked:
+            return
+        if len(self._checked) >= _MAX_CHECKED_PATHS:
+            self._checked.clear()
+        self._checked.add(path)
+        if (used := [name for name in tuple(self._unused) if name in path]) and not _is_temporary(path):
+            self._unused.difference_update(used)
+            self._used += used
+
+    def take_update(self) -> list[LibraryValue] | None:
+        """Return all values if an id has been used since the last call."""
+        if not self._used:
+            return None
+        used, self._used = self._used, []
+        for index, value in enumerate(self._values):
+            if value.used_ids is not None and (ids := set(ids_in(value.text)).intersection(used)):
+                self._values[index] = value._replace(used_ids=tuple(sorted(ids.union(value.used_ids))))
+        return self._values

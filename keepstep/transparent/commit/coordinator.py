@@ -102,9 +102,12 @@ class CommitCoordinator:
         self._saver = saver
         self._faults = faults
         self._progress = progress
-        self._files = FileJournal(
-            session, store, RECORD_CHECK, on_full=census.withhold, on_write=inputs.note_write
-        )
+
+        def note_write(path: str) -> None:
+            inputs.note_write(path)
+            census.note_write(path)
+
+        self._files = FileJournal(session, store, RECORD_CHECK, on_full=census.withhold, on_write=note_write)
         self._collectives.issuer.on_meeting = self._files.count_meeting
         recovery.journal_of = self._files.pages_of
         self._reporter = StepReporter(session, script.tensors)

@@ -374,9 +374,17 @@ class Heap:
         """Make a library's global (`name`) or class attribute (`Class.name`) a root. Snapshots carry the adoption."""
         self.adopted.add((module, name))
 
-    def carry(self, values: Iterable[library_values.LibraryValue]) -> None:
+    def carry(self, values: Sequence[library_values.LibraryValue]) -> None:
         """Have later snapshots give a replacement's libraries these values."""
         self._process.library_values = library_values.encode(values)
+
+    def carried(self) -> list[library_values.LibraryValue]:
+        """Return the values of the last `carry`, or those that the last restore has left in force."""
+        return library_values.decode(self._process.library_values)
+
+    def show_used_ids(self, rank_pages: Iterable[bytes]) -> None:
+        """Have the next restore give libraries the rank's ids that occur in these pages."""
+        self._process.rank_pages = tuple(rank_pages)
 
     def adopt_roots_of(self, image: Image) -> None:
         """Adopt the library globals that `image` holds, as far as this process has imported their modules."""

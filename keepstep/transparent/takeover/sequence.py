@@ -119,6 +119,7 @@ class Takeover:
             source.end_warm_up()
 
             self.phase = TakeoverPhase.RESTORE_HEAP
+            self._script.heap.show_used_ids((*source.record.journal, *source.record.state.heap))
             restored = self.warm_up.restore(point, source.record.state, final=source.has_tensors)
             if not source.has_tensors:
                 self._script.collectives.load_results(b"")

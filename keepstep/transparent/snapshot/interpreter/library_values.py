@@ -2,21 +2,28 @@
 
 The census finds these values (`census/setup_values.py`). A snapshot holds only the route to each one, and not the
 objects along it, which may own a socket or a thread. So the values cost nothing per step, and cannot fail a capture.
+
+A *candidate* only looks like an id, and may have to differ between processes. So a replacement takes it only if the rank
+has used it: in the path of a file, in the journal of the lost step, or in the script's own state.
 """
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import datetime
+import functools
 import io
 import itertools
 import json
 import operator
 import os
 import pathlib
+import re
 import types
 import uuid
-from collections.abc import Callable, Iterable, Iterator
+import zlib
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from keepstep.system.attributes import filled_slots, slots_of
@@ -38,18 +45,33 @@ _PARSERS: dict[type, Callable[[str], object]] = {
 }
 VALUE_TYPES = frozenset({*_PARSERS, io.TextIOWrapper})
 
+MIN_ID_CHARS = 6
+_ID = re.compile(r"(?=.*\d)[\w.-]+|[a-zA-Z]+")
+_HEXADECIMAL_ID = re.compile(r"[\da-f]{8}[\da-f-]+")
+
 #: One step of a route: "key", "item", "attribute", "slot", "cell" or "result", with a name or an index.
 Step = tuple[str, Any]
 
 
 class LibraryValue(NamedTuple):
-    """A value, and the way to it from a library's global or class attribute. Snapshots store these fields in order."""
+    """A value, and the way to it from a library's global or class attribute. Snapshots store these fields in order.
+
+    Attributes:
+        used_ids: For a candidate, those of its `ids_in` that the rank has used. None for any other value.
+    """
 
     module: str
     name: str
     route: tuple[Step, ...]
     type_name: str
     text: str
+    used_ids: tuple[str, ...] | None = None
+
+
+def ids_in(text: str) -> list[str]:
+    """Return the components of a path that may be random. A hexadecimal one is cut, as libraries do in names."""
+    parts = [part for part in text.split(os.sep) if len(part) >= MIN_ID_CHARS and _ID.fullmatch(part)]
+    return [part[:8] if _HEXADECIMAL_ID.fullmatch(part) else part for part in parts]
 
 
 def text_of(value: Any) -> str | None:
@@ -86,38 +108,69 @@ def steps_from(holder: Any) -> Iterator[tuple[Step, object]]:
     yield from ((("slot", name), value) for name, value in filled_slots(holder).items())
 
 
-def encode(values: Iterable[LibraryValue]) -> str:
-    return json.dumps(list(values))
+def encode(values: Sequence[LibraryValue]) -> str:
+    """Candidates are compressed, so that a search of the snapshot for their ids does not find this list."""
+    rows: list[object] = [value for value in values if value.used_ids is None]
+    if candidates := [value for value in values if value.used_ids is not None]:
+        rows.append(base64.b64encode(zlib.compress(json.dumps(candidates).encode())).decode())
+    return json.dumps(rows)
 
 
-def restore(encoded: str) -> str:
-    """Give this process's libraries the encoded values, and return the encoding of those that they then have."""
-    current = []
-    for module, name, route, type_name, text in json.loads(encoded):
-        value = LibraryValue(module, name, tuple(map(tuple, route)), type_name, text)
-        current.append(value._replace(text=_restore_value(value)))
-    return encode(current)
+def decode(encoded: str) -> list[LibraryValue]:
+    rows = json.loads(encoded)
+    if rows and type(rows[-1]) is str:
+        rows += json.loads(zlib.decompress(base64.b64decode(rows.pop())))
+    return [
+        value._replace(
+            route=tuple((kind, key) for kind, key in value.route),
+            used_ids=None if value.used_ids is None else tuple(value.used_ids),
+        )
+        for value in itertools.starmap(LibraryValue, rows)
+    ]
 
 
-def _restore_value(value: LibraryValue) -> str:
-    """Return the text that is in force afterwards."""
+def restore(encoded: str, rank_pages: Sequence[bytes] = ()) -> str:
+    """Give this process's libraries the encoded values, and return the encoding of those that they then have.
+
+    Args:
+        rank_pages: The rank's snapshot and journal, which show the candidates that it has used.
+    """
+
+    @functools.cache
+    def is_in_pages(name: str) -> bool:
+        return any(name.encode() in page for page in rank_pages)
+
+    return encode([_restore_value(value, is_in_pages) for value in decode(encoded)])
+
+
+def _restore_value(value: LibraryValue, is_in_pages: Callable[[str], bool]) -> LibraryValue:
+    """Return the value that is in force afterwards."""
     along = [find(value.module, value.name)]
     for step in value.route:
         along.append(dict(steps_from(along[-1])).get(step, EMPTY))
     own = along.pop()
     own_text = text_of(own) if type(own) in VALUE_TYPES and type(own).__name__ == value.type_name else None
     if own_text is None or own_text == value.text:
-        return value.text
+        return value
+    kept = value._replace(text=own_text)
     if type(own) is io.TextIOWrapper:
-        return value.text if sandbox.has_dropped(own.fileno()) and _redirect(own, value.text) else own_text
+        return value if sandbox.has_dropped(own.fileno()) and _redirect(own, value.text) else kept
+    if value.used_ids is not None:
+        differing = set(value.text.split(os.sep)) - set(own_text.split(os.sep))
+        ids = sorted(name for part in differing for name in ids_in(part))
+        if not ids or len(ids) < len(differing):
+            return kept
+        if not all(name in value.used_ids or is_in_pages(name) for name in ids):
+            return kept
+        value = value._replace(used_ids=tuple(sorted({*value.used_ids, *ids})))
     if _names_own_files(own_text, value.text):
-        return own_text
+        return kept
     new = _PARSERS[type(own)](value.text)
     for holder, step in zip(reversed(along), reversed(value.route), strict=True):
         if (new := _put(holder, step, new)) is holder:
-            return value.text
+            return value
     write_adopted(value.module, value.name, new)
-    return value.text
+    return value
 
 
 def _names_own_files(own: str, theirs: str) -> bool:

@@ -43,11 +43,13 @@ class ProcessState:
 
     Attributes:
         library_values: A result of `library_values.encode`.
+        rank_pages: What the next restore passes to `library_values.restore`.
     """
 
     def __init__(self) -> None:
         self.compiler = CompilerState()
         self.library_values = library_values.encode(())
+        self.rank_pages: tuple[bytes, ...] = ()
         self._settings: NativeSettings | None = None
         self._log_levels: LogLevels | None = None
         self._environment: ScriptEnvironment | None = None
@@ -132,4 +134,5 @@ class ProcessState:
             torch.cuda.init()
         # A library's variable that has changed since is adopted, and its restore comes later.
         if (values := stored(_LIBRARY_VALUES)) is not None:
-            self.library_values = library_values.restore(values)
+            self.library_values = library_values.restore(values, self.rank_pages)
+        self.rank_pages = ()

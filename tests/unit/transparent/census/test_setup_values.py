@@ -58,12 +58,17 @@ def install(monkeypatch, tmp_path):
 
 
 def found_values(*folders):
+    """Return the encoded values that a replacement takes without further evidence."""
+    return library_values.encode([value for value in search(*folders) if value.used_ids is None])
+
+
+def search(*folders):
     libraries = inventory.LibraryInventory(lambda obj: False)
     libraries.add_new_modules()
     history = History(time.time_ns() - 10**10, directories=tuple(map(os.path.abspath, folders)))
     values = setup_values.find_setup_values(libraries, history)
     assert not any(map(libraries.compare, libraries.watches)), "the search must not look like a change"
-    return library_values.encode(values)
+    return values
 
 
 @pytest.mark.parametrize(("source", "folder"), PLACES.values(), ids=PLACES)
@@ -143,3 +148,99 @@ def test_limit_on_the_number_of_values_gets_a_notice(install):
     install(f"state = [NAME + '/' + str(n) for n in range({setup_values.MAX_VALUES + 1})]", RANK_FOLDER)
     assert found_values(RANK_FOLDER).count(RANK_FOLDER) == setup_values.MAX_VALUES
     assert ["library.state" in notice for notice in notices._notices] == [True]
+
+
+def after_writing(*paths):
+    """Return the encoded values of a rank that has written these paths after its setup."""
+    values = search()
+    candidates = setup_values.CandidateIds(values)
+    for path in paths:
+        candidates.note_write(os.path.abspath(path))
+    return library_values.encode(candidates.take_update() or values)
+
+
+def restored(install, source, name, stored, *rank_pages):
+    """Return the variables of a replacement's library, and the values that it passes on."""
+    variables = install(source, name)
+    variables["NAME"] = name
+    return variables, library_values.restore(stored, (stored.encode(), *rank_pages))
+
+
+@pytest.mark.parametrize(("source", "folder"), PLACES.values(), ids=PLACES)
+def test_replacement_takes_an_id_that_first_names_a_file_after_the_setup(install, source, folder):
+    install(source, RANK_FOLDER)
+    variables, _ = restored(install, source, OWN_FOLDER, after_writing(f"{RANK_FOLDER}/best.pt"))
+    assert eval(folder, variables) == RANK_FOLDER
+
+
+@pytest.mark.parametrize(("source", "folder"), PLACES.values(), ids=PLACES)
+def test_replacement_keeps_its_id_if_the_rank_has_not_used_its_own(install, source, folder):
+    install(source, RANK_FOLDER)
+    variables, _ = restored(install, source, OWN_FOLDER, after_writing("runs/best.pt"))
+    assert eval(folder, variables) == OWN_FOLDER
+
+
+@pytest.mark.parametrize(
+    ("value", "name"),
+    [
+        ("uuid.uuid4()", "state.hex"),
+        ("uuid.uuid4().hex", "state[:8]"),
+        ("''.join(chr(97 + byte % 26) for byte in os.urandom(8))", "state"),
+    ],
+)
+def test_id_in_the_journal_or_the_snapshot_is_taken_by_each_later_replacement(install, value, name):
+    source = f"state = {value}"
+    rank = install(source)
+    page = f"/work/run-{eval(name, rank)}.log".encode()
+    first, passed_on = restored(install, source, "", after_writing(), page)
+    second, _ = restored(install, source, "", passed_on)
+    assert first["state"] == second["state"] == rank["state"]
+
+
+def test_replacement_passes_on_its_own_id_once_that_names_a_file(install):
+    install("state = NAME", RANK_FOLDER)
+    _, passed_on = restored(install, "state = NAME", OWN_FOLDER, after_writing())
+    candidates = setup_values.CandidateIds(library_values.decode(passed_on))
+    candidates.note_write(os.path.abspath(OWN_FOLDER))
+    second, _ = restored(
+        install, "state = NAME", "runs/third-1", library_values.encode(candidates.take_update())
+    )
+    assert second["state"] == OWN_FOLDER
+
+
+@pytest.mark.parametrize(("ranks", "own"), [("0", "1"), ("socket-41", "socket-42")])
+def test_used_id_does_not_vouch_for_another_part_of_a_path(install, ranks, own):
+    install("state = NAME", f"project7/{ranks}")
+    variables, _ = restored(install, "state = NAME", f"project7/{own}", after_writing("project7/0.log"))
+    assert variables["state"] == f"project7/{own}"
+
+
+def test_id_that_names_only_a_temporary_file_is_not_taken(install):
+    rank = install("state = uuid.uuid4().hex")
+    variables, _ = restored(
+        install, "state = uuid.uuid4().hex", "", after_writing(f"/dev/shm/{rank['state']}")
+    )
+    assert variables["state"] != rank["state"]
+
+
+@pytest.mark.parametrize("value", ["'float16'", "f'{os.getpid()}'", "'.'.join('1234')", "os.__file__ + ''"])
+def test_literal_or_description_of_the_process_is_no_candidate(install, value):
+    install(f"state = {value}")
+    assert search() == []
+
+
+def test_table_of_names_does_not_crowd_out_an_id(install):
+    install(f"table = [f'model-{{n}}' for n in range({setup_values.MAX_CANDIDATES})]\nstate = uuid.uuid4()")
+    assert [value.name for value in search()] == ["state"]
+
+
+def test_limit_on_candidates_keeps_the_variables_that_hold_the_fewest(install, monkeypatch):
+    monkeypatch.setattr(setup_values, "MAX_CANDIDATES", 2)
+    install("several = [uuid.uuid4() for _ in range(3)]\nstate = uuid.uuid4()")
+    assert [value.name for value in search()] == ["state", "several"]
+
+
+def test_values_of_an_earlier_release_need_no_evidence(install):
+    variables = install("state = NAME", OWN_FOLDER)
+    library_values.restore(f'[["library", "state", [], "str", "{RANK_FOLDER}"]]')
+    assert variables["state"] == RANK_FOLDER
