@@ -467,9 +467,9 @@ class LibraryInventory:
         return found
 
     def holders_of(
-        self, classes: Set[type], is_wanted: Callable[[Any], bool]
+        self, classes: Set[type], is_wanted: Callable[[Any], bool], first_watch: int = 0
     ) -> dict[Variable, list[object]]:
-        """Return the wanted instances of `classes` that each variable leads to. This reads the whole inventory."""
+        """Return the wanted instances of `classes` that each variable leads to. This reads all from `first_watch` on."""
 
         def instances(held: list[object]) -> list[object]:
             found = [obj for obj in held if type(obj) in classes]
@@ -487,7 +487,7 @@ class LibraryInventory:
             return [obj for obj in found if verdicts[id(obj)]]
 
         holders: dict[Variable, list[object]] = {}
-        for watch in self.watches:
+        for watch in self.watches[first_watch:]:
             if isinstance(watch, Namespace | ObjectGroup) and wanted(watch.held()):
                 for variable, held in watch.held_by_variable():
                     if values := wanted(held):

@@ -77,13 +77,14 @@ class Census:
         self._step = step
         with self._guarded():
             self._streams.before_capture()
-            if (values := self._candidates.take_update()) is not None:
-                self._heap.carry(values)
         if (inventory := self._inventory) is None:
             return
         with self._guarded():
             self._compare_written(inventory, first_holder=step)
+            old_watches = len(inventory.watches)
             inventory.add_new_modules()
+            if (values := self._candidates.update(inventory, old_watches)) is not None:
+                self._heap.carry(values)
             # A compilation takes much longer than a full pass, and sets up state all over PyTorch.
             before, self._compilations = self._compilations, count_compilations()
             is_due = step - self._baseline_step in FULL_PASSES or before != self._compilations

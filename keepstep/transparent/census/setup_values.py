@@ -8,6 +8,7 @@ Any other value that looks like an id becomes a candidate, for which `CandidateI
 
 from __future__ import annotations
 
+import functools
 import gc
 import io
 import itertools
@@ -45,6 +46,7 @@ MAX_VALUES = 1000
 MAX_CANDIDATES = 2000
 MAX_VARIABLE_CANDIDATES = 32
 _MAX_CHECKED_PATHS = 10_000
+_CANDIDATE_TYPES = frozenset({str, pathlib.PosixPath, uuid.UUID})
 MAX_SEARCHED_OBJECTS = 20_000  # for each variable
 _MAX_TEXT_CHARS = 1024
 _CLOCK_SLACK_NS = 60 * 10**9  # another rank may have started earlier, and a file server has its own clock
@@ -88,7 +90,7 @@ class SetupTraces:
         self._names = set(map(os.path.basename, created))
         self._joined_names = "\0".join(self._names)
         self._digits_of_names = _SEPARATOR.sub("", self._joined_names)
-        self._own_ids = "\0".join([socket.gethostname(), str(os.getpid()), *os.environ.values()])
+        self._own_ids = _own_ids()
 
     def shows(self, value: Any) -> bool:
         """Return whether the setup has made `value`, which has one of `VALUE_TYPES`."""
@@ -125,21 +127,27 @@ class SetupTraces:
             len(text) >= MIN_ID_CHARS
             and text in self._joined_names
             and _DIGIT.search(text) is not None
-            and not self._describes_process(text)
+            and not _describes_process(text, self._own_ids)
         )
 
-    def _describes_process(self, text: str) -> bool:
-        """The name of a log may also include what describes the node or the process."""
-        return text in self._own_ids or _ADDRESS.search(text) is not None
 
-    def is_candidate(self, value: Any) -> bool:
-        """Return whether `value`, which has one of `VALUE_TYPES`, may be an id that names a file later."""
-        if type(value) not in (str, pathlib.PosixPath, uuid.UUID):
-            return False
-        text = text_of(value) or ""
-        if not MIN_ID_CHARS <= len(text) <= _MAX_TEXT_CHARS or _is_literal(value):
-            return False
-        return not _NO_RUN_NAME.search(text) and bool(ids_in(text)) and not self._describes_process(text)
+def _own_ids() -> str:
+    return "\0".join([socket.gethostname(), str(os.getpid()), *os.environ.values()])
+
+
+def _describes_process(text: str, own_ids: str) -> bool:
+    """The name of a log may also include what describes the node or the process."""
+    return text in own_ids or _ADDRESS.search(text) is not None
+
+
+def _is_candidate(value: Any, own_ids: str) -> bool:
+    """Return whether `value` may be an id that names a file later."""
+    if type(value) not in _CANDIDATE_TYPES:
+        return False
+    text = text_of(value) or ""
+    if not MIN_ID_CHARS <= len(text) <= _MAX_TEXT_CHARS or _is_literal(value):
+        return False
+    return not _NO_RUN_NAME.search(text) and bool(ids_in(text)) and not _describes_process(text, own_ids)
 
 
 def _is_literal(value: object) -> bool:
@@ -167,10 +175,11 @@ def _may_be_new(path: str, started_ns: int) -> bool:
 def find_setup_values(inventory: LibraryInventory, history: History) -> list[LibraryValue]:
     """Return the values that a replacement should take from this rank. Those that it cannot take get a notice."""
     traces = SetupTraces(history)
+    own_ids = _own_ids()
     holders: dict[Variable, list[object]] = {}
     candidates: dict[Variable, list[object]] = {}
     wanted = inventory.holders_of(
-        VALUE_TYPES, lambda value: traces.shows(value) or traces.is_candidate(value)
+        VALUE_TYPES, lambda value: traces.shows(value) or _is_candidate(value, own_ids)
     )
     for variable, values in wanted.items():
         for value in values:
@@ -234,28 +243,47 @@ class CandidateIds:
     """Notes which ids of the candidates among `values` occur in the paths that the script writes."""
 
     def __init__(self, values: Sequence[LibraryValue]) -> None:
-        self._values = list(values)
-        self._unused = {name for value in values if value.used_ids is not None for name in ids_in(value.text)}
-        self._used: list[str] = []
-        self._checked: set[str] = set()
+        self._values = {value[:3]: value for value in values}  # by their place
+        self._new_paths: deque[str] = deque(maxlen=_MAX_CHECKED_PATHS)
+        self._known_paths: set[str] = set()
+        self._index()
+
+    def _index(self) -> None:
+        candidates = (value for value in self._values.values() if value.used_ids is not None)
+        self._unused = {name for value in candidates for name in ids_in(value.text)}
 
     def note_write(self, path: str) -> None:
         """Any thread."""
-        if path in self._checked:
-            return
-        if len(self._checked) >= _MAX_CHECKED_PATHS:
-            self._checked.clear()
-        self._checked.add(path)
-        if (used := [name for name in tuple(self._unused) if name in path]) and not _is_temporary(path):
-            self._unused.difference_update(used)
-            self._used += used
+        if path not in self._known_paths:
+            self._known_paths.add(path)
+            self._new_paths.append(path)
 
-    def take_update(self) -> list[LibraryValue] | None:
-        """Return all values if an id has been used since the last call."""
-        if not self._used:
-            return None
-        used, self._used = self._used, []
-        for index, value in enumerate(self._values):
-            if value.used_ids is not None and (ids := set(ids_in(value.text)).intersection(used)):
-                self._values[index] = value._replace(used_ids=tuple(sorted(ids.union(value.used_ids))))
-        return self._values
+    def update(self, inventory: LibraryInventory, first_new_watch: int) -> list[LibraryValue] | None:
+        """Add the candidates of libraries that were just imported, and return all values if any has changed."""
+        new = self._find_new(inventory, first_new_watch)
+        if new:
+            self._values.update((value[:3], value) for value in new)
+            self._index()
+        used = self._take_used()
+        for place, value in self._values.items() if used else ():
+            if value.used_ids is not None and (ids := used.intersection(ids_in(value.text))):
+                self._values[place] = value._replace(used_ids=tuple(sorted(ids.union(value.used_ids))))
+        return list(self._values.values()) if new or used else None
+
+    def _find_new(self, inventory: LibraryInventory, first_watch: int) -> list[LibraryValue]:
+        if first_watch == len(inventory.watches):
+            return []
+        is_wanted = functools.partial(_is_candidate, own_ids=_own_ids())
+        holders = inventory.holders_of(_CANDIDATE_TYPES, is_wanted, first_watch)
+        room = max(0, MAX_VALUES + MAX_CANDIDATES - len(self._values))
+        return list(itertools.islice(_locate_candidates(holders), room))
+
+    def _take_used(self) -> set[str]:
+        if not self._new_paths:
+            return set()
+        written = [self._new_paths.popleft() for _ in range(len(self._new_paths))]
+        if len(self._known_paths) > _MAX_CHECKED_PATHS:
+            self._known_paths.clear()
+        used = {name for path in written for name in self._unused if name in path and not _is_temporary(path)}
+        self._unused -= used
+        return used

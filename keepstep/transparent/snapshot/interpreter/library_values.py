@@ -20,6 +20,7 @@ import operator
 import os
 import pathlib
 import re
+import sys
 import types
 import uuid
 import zlib
@@ -31,7 +32,7 @@ from keepstep.transparent import notices, sandbox
 from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.snapshot.adopted import write_adopted
-from keepstep.transparent.snapshot.modules import find, namespace_of
+from keepstep.transparent.snapshot.modules import find, load, namespace_of
 from keepstep.transparent.snapshot.type_rules.caches import caches_one_result, only_result, set_only_result
 
 #: How each type of value is read back from its text. A text file is redirected instead.
@@ -145,6 +146,11 @@ def restore(encoded: str, rank_pages: Sequence[bytes] = ()) -> str:
 
 def _restore_value(value: LibraryValue, is_in_pages: Callable[[str], bool]) -> LibraryValue:
     """Return the value that is in force afterwards."""
+    is_late = value.used_ids is not None and value.module not in sys.modules
+    if is_late and (value.used_ids or any(map(is_in_pages, ids_in(value.text)))):
+        # The rank has imported it during training, and the script's next import would draw another id.
+        with contextlib.suppress(Exception):
+            load(value.module)
     along = [find(value.module, value.name)]
     for step in value.route:
         along.append(dict(steps_from(along[-1])).get(step, EMPTY))

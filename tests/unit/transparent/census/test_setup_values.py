@@ -150,13 +150,18 @@ def test_limit_on_the_number_of_values_gets_a_notice(install):
     assert ["library.state" in notice for notice in notices._notices] == [True]
 
 
+def updated(candidates):
+    """Return the values at the next commit point, if no module has been imported."""
+    return candidates.update(inventory.LibraryInventory(lambda obj: False), 0)
+
+
 def after_writing(*paths):
     """Return the encoded values of a rank that has written these paths after its setup."""
     values = search()
     candidates = setup_values.CandidateIds(values)
     for path in paths:
         candidates.note_write(os.path.abspath(path))
-    return library_values.encode(candidates.take_update() or values)
+    return library_values.encode(updated(candidates) or values)
 
 
 def restored(install, source, name, stored, *rank_pages):
@@ -202,9 +207,7 @@ def test_replacement_passes_on_its_own_id_once_that_names_a_file(install):
     _, passed_on = restored(install, "state = NAME", OWN_FOLDER, after_writing())
     candidates = setup_values.CandidateIds(library_values.decode(passed_on))
     candidates.note_write(os.path.abspath(OWN_FOLDER))
-    second, _ = restored(
-        install, "state = NAME", "runs/third-1", library_values.encode(candidates.take_update())
-    )
+    second, _ = restored(install, "state = NAME", "runs/third-1", library_values.encode(updated(candidates)))
     assert second["state"] == OWN_FOLDER
 
 
@@ -244,3 +247,22 @@ def test_values_of_an_earlier_release_need_no_evidence(install):
     variables = install("state = NAME", OWN_FOLDER)
     library_values.restore(f'[["library", "state", [], "str", "{RANK_FOLDER}"]]')
     assert variables["state"] == RANK_FOLDER
+
+
+@pytest.mark.parametrize("is_used", [True, False])
+def test_library_from_a_step_is_imported_for_an_id_that_the_rank_has_used(
+    install, tmp_path, monkeypatch, is_used
+):
+    source = "import uuid\nstate = uuid.uuid4().hex"
+    candidates = setup_values.CandidateIds(())
+    rank = install(source)
+    candidates.note_write(os.path.abspath(rank["state"] if is_used else "log"))
+    libraries = inventory.LibraryInventory(lambda obj: False)
+    libraries.add_new_modules()
+    stored = library_values.encode(candidates.update(libraries, 0))
+    (tmp_path / "library.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    del sys.modules["library"]
+
+    library_values.restore(stored)
+    assert getattr(sys.modules.get("library"), "state", None) == (rank["state"] if is_used else None)
