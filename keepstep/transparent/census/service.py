@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Set
 
 from keepstep.transparent import sandbox
 from keepstep.transparent.census.inventory import LibraryInventory
-from keepstep.transparent.census.setup_values import find_setup_values
+from keepstep.transparent.census.setup_values import CandidateIds, find_setup_values
 from keepstep.transparent.census.sharing import SharedObjects
 from keepstep.transparent.census.streams import StandardStreams
 from keepstep.transparent.census.watches import ABSENT, LibraryChange, Variable
@@ -51,6 +51,7 @@ class Census:
         self._streams = StandardStreams(heap)
         self._inventory: LibraryInventory | None = None
         self._shared: SharedObjects | None = None
+        self._candidates = CandidateIds(())
         self._step = 0  # of the last capture
         self._baseline_step = 0
         self._complete_step = 0  # of the last full pass
@@ -67,6 +68,10 @@ class Census:
         self._withheld_reason, self._withheld_until_step = "", 0
         self._reported: tuple[bool, str] | None = None
 
+    def note_write(self, path: str) -> None:
+        """Call with each path that the script writes, which may show a library's id. Any thread."""
+        self._candidates.note_write(path)
+
     def at_commit_point(self, step: int) -> None:
         """Look for changes and adopt them. Call just before each capture."""
         self._step = step
@@ -76,7 +81,10 @@ class Census:
             return
         with self._guarded():
             self._compare_written(inventory, first_holder=step)
+            old_watches = len(inventory.watches)
             inventory.add_new_modules()
+            if (values := self._candidates.update(inventory, old_watches)) is not None:
+                self._heap.carry(values)
             # A compilation takes much longer than a full pass, and sets up state all over PyTorch.
             before, self._compilations = self._compilations, count_compilations()
             is_due = step - self._baseline_step in FULL_PASSES or before != self._compilations
@@ -173,6 +181,7 @@ class Census:
             # A replacement has taken these values from the snapshot.
             if (history := sandbox.own_history()) is not None:
                 self._heap.carry(find_setup_values(inventory, history))
+            self._candidates = CandidateIds(self._heap.carried())
 
     def _after_walk(self, new_addresses: list[Set[int]]) -> None:
         if self._shared is not None:
