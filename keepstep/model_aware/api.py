@@ -18,7 +18,7 @@ from keepstep.core.launch import MODEL_AWARE, UNPROTECTED_VARIABLE
 from keepstep.core.worker.events import Connected
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.exit_codes import EXIT_PEER_LOST
-from keepstep.model_aware import passthrough, sandboxing
+from keepstep.model_aware import passthrough, sandboxing, script_files
 from keepstep.model_aware.collectives import ddp
 from keepstep.model_aware.collectives.process_group import BACKEND_NAME, register
 from keepstep.model_aware.collectives.replay_log import ReplayLog
@@ -170,6 +170,7 @@ def _init_protected(
     session.subscribe(KeepPerRank, lambda message: session.protected.diverged.pending.extend(message.names))
     spare_check = start_session(session, progress, MODEL_AWARE)
     track_schedulers()
+    script_files.watch_databases()
     if dist.is_initialized():
         raise UsageError(mode.ALREADY_INITIALIZED)
     session.device_type = "cuda" if backend is not None and "nccl" in backend else "cpu"

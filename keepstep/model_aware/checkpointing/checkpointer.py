@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -70,8 +71,12 @@ class Checkpointer:
     # ---- resuming -------------------------------------------------------------------------------
 
     @script_timers.held()
-    def resume(self) -> bool:
-        """Load the checkpoint that the job starts from. Returns False if there is none, and never if it fails."""
+    def resume(self, undo_files: Callable[[Path, int], None] = lambda checkpoint, step: None) -> bool:
+        """Load the checkpoint that the job starts from. Returns False if there is none, and never if it fails.
+
+        Args:
+            undo_files: Gets the checkpoint and its step, once this rank has accepted it.
+        """
         session, control = self._session, self._control
         if session.warming_up or (path := control.to_load) is None:
             return False
@@ -108,6 +113,7 @@ class Checkpointer:
         # A new rank has only another rank's setup to compare its own with.
         if session.rank < saved_ranks:
             self._refuse_changes()
+        undo_files(path, reader.step)
         if not control.is_rollback:
             self._recorder.timers = for_new_job(self._recorder.timers)
         script_timers.restore(self._recorder.timers)

@@ -63,6 +63,9 @@ class DataCursor(ABC):
         """
         return state
 
+    def close(self) -> None:  # noqa: B027
+        """Stop the loader's workers, if that is possible. Call `restore` before the next batch."""
+
     @abstractmethod
     def restart(self) -> None:
         """Move to the start of the first epoch."""

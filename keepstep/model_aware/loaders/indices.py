@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import collections
 import functools
+import time
 import zlib
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -90,12 +91,14 @@ class IndexSource:
         self.digests: collections.deque[int] = collections.deque()
         self.last_allowed: int | None = None  # hold back the indices of later batches
         self._watch_until = _WATCHED_BATCHES
+        self._pass_ns = 0
 
     def __iter__(self) -> Iterator[Any]:
         if self.idle_iters:
             self.idle_iters -= 1
             return iter(())
         self.digests.clear()
+        self._pass_ns = time.time_ns()
         inner = remaining_batches(self.sampler, self.offset) if self.offset else iter(self.sampler)
         self.current = _Indices(self, inner, self.skip)
         return self.current
@@ -113,7 +116,11 @@ class IndexSource:
         self.seed = seed if self.fixed_seed is None else self.fixed_seed
 
     def with_seed(self, indices: Any, batch: int) -> Any:
-        return indices if self.seed is None else SeededIndices(self.seed, self.epoch, batch, indices)
+        return indices if self.seed is None else SeededIndices(self.seed, self.epoch, batch, indices, self.name_of(batch))
+
+    def name_of(self, batch: int) -> str:
+        """Return the name of one of the present pass's batches in the undo log."""
+        return f"{self._pass_ns}/{batch}"
 
     def check_digest(self, digest: int) -> None:
         if self.expected_digest is not None and digest != self.expected_digest:

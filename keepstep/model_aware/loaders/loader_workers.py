@@ -22,6 +22,7 @@ import torch
 from torch.utils.data import _utils
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
+from keepstep.model_aware import script_files
 from keepstep.worker.process.loader_processes import (
     stop_workers,
 )
@@ -89,17 +90,19 @@ def _unwrap_torch_handler(handler: Any) -> Any:
 class SeededIndices:
     """The indices of one batch. Unpickling them in a worker seeds that worker's generators."""
 
-    __slots__ = ("batch", "epoch", "indices", "seed")
+    __slots__ = ("batch", "epoch", "indices", "name", "seed")
 
-    def __init__(self, seed: int, epoch: int, batch: int, indices: Any) -> None:
+    def __init__(self, seed: int, epoch: int, batch: int, indices: Any, name: str = "") -> None:
         self.seed, self.epoch, self.batch, self.indices = seed, epoch, batch, indices
+        self.name = name  # of the batch, in the undo log
 
     def __reduce__(self) -> Any:
-        return _seed_and_unwrap, (self.seed, self.epoch, self.batch, self.indices)
+        return _seed_and_unwrap, (self.seed, self.epoch, self.batch, self.indices, self.name)
 
 
-def _seed_and_unwrap(seed: int, epoch: int, batch: int, indices: Any) -> Any:
+def _seed_and_unwrap(seed: int, epoch: int, batch: int, indices: Any, name: str) -> Any:
     """Seed the generators and return `indices`. Runs in the worker just before it loads the batch."""
+    script_files.begin_batch(name)
     mixed = hash((seed, epoch, batch)) & (2**63 - 1)  # hashes of ints are the same in every process
     torch.default_generator.manual_seed(mixed)
     random.seed(mixed)

@@ -8,6 +8,7 @@ responsible for saving the position and for restoring the current random state.
 from __future__ import annotations
 
 import copy
+import functools
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -15,6 +16,7 @@ import torch
 
 from keepstep.core.text import counted
 from keepstep.errors import UsageError
+from keepstep.model_aware import script_files
 from keepstep.model_aware.loaders.base import DataCursor
 from keepstep.model_aware.loaders.components import epoch_setter
 from keepstep.model_aware.loaders.epoch_split import (
@@ -118,6 +120,8 @@ class Cursor(DataCursor):
                 continue
             if rebuilds:
                 self._prefetch_again()
+            if self._view.num_workers:
+                script_files.note_delivery(self._source.name_of(self.batch))
             self._digest = self._source.digests.popleft()
             self.batch += 1
             self.batches_served += 1
@@ -294,6 +298,7 @@ class Cursor(DataCursor):
         view.__dict__["_iterator"] = None
         if self.loader.num_workers > 0:
             view.__dict__["_get_iterator"] = lambda: WatchedIterator(view)
+            view.__dict__["collate_fn"] = functools.partial(script_files.collate_and_flush, view.collate_fn)
         return view
 
     # ---- another world size or batch size -------------------------------------------------------

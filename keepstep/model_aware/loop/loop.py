@@ -35,6 +35,7 @@ from keepstep.model_aware.recovery.migration_target import ModelAwareMigrationTa
 from keepstep.model_aware.recovery.recovery import Recovery, RecoveryOutcome
 from keepstep.model_aware.recovery.state_sync import StateExchange
 from keepstep.model_aware.recovery.warmup import Warmup
+from keepstep.model_aware.script_files import LoopFiles
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.accelerate_state import protect_accelerators
 from keepstep.model_aware.state.recorder import StateRecorder
@@ -96,6 +97,7 @@ class Loop:
         self.exchange = StateExchange(session, self.recorder, faults, self.set_position)
         self._weight_checker = WeightMutationChecker(session)
         self.mirror = ModelAwareMirror(session, self.recorder, self.exchange.replicas)
+        self._files = LoopFiles(session)
         self.checkpointer = Checkpointer(
             session,
             self.recorder,
@@ -118,6 +120,7 @@ class Loop:
             migration_source=migration_source,
             rebuilding=ModelAwareRebuilder(session, self.mirror, self.recorder, faults, self.set_position),
         )
+        self.recovery.on_plan = self._undo_files
         migration_target = ModelAwareMigrationTarget(
             session, self.recorder, self.exchange.replicas, faults, self.set_position
         )
@@ -154,6 +157,7 @@ class Loop:
         self._replay: deque[TrackedBatch] = deque()
         self._trailing: list[TrackedBatch] = []  # served after the last update, until the loop has ended
         self._start_cursor: dict[str, Any] | None = None
+        self._stopped_cursor: dict[str, Any] | None = None  # the position while the loader's workers are stopped
         self._values_at_interrupt: dict[str, Any] | None = None
         self._clones_batches = False
         self._micro = 0
@@ -179,10 +183,11 @@ class Loop:
     def resume(self) -> None:
         """Load the checkpoint that the job starts from, if any. Call once, before the first step."""
         session = self.session
-        if not self.checkpointer.resume():
+        has_resumed = self.checkpointer.resume(self._files.undo_since)
+        self._use_real_files()
+        if not has_resumed:
             return
         self._guard.zero.recovered()  # a rank saves only its own partition
-        sandboxing.leave_sandbox(session.log)
         assert session.store is not None
         # Another rank's setup may still need these files. After a failure they stay, and the loop deals with it.
         with contextlib.suppress(RuntimeError, OSError, ProtectionError):
@@ -211,7 +216,7 @@ class Loop:
                 continue
             if self._just_promoted:  # the rank's state is restored, and no step has run yet
                 self._just_promoted = False
-                sandboxing.leave_sandbox(session.log)
+                self._use_real_files()
                 script_timers.restore(self.recorder.timers)
                 self._on_promoted()
             if self.progress.final_barriers:  # this worker took over a rank that had finished
@@ -228,6 +233,34 @@ class Loop:
             if self.pass_final_barrier():
                 raise StopIteration
 
+    def _use_real_files(self) -> None:
+        # The rows of the batches that the loader has prefetched would stay in the sandbox.
+        self._stop_loader()
+        self._files.start(lambda: sandboxing.leave_sandbox(self.session.log))
+        self._restart_loader()
+
+    def _undo_files(self, step: int) -> None:
+        """Take part in returning the files to `step`, from which all ranks go on after a recovery."""
+        is_training = self.session.segment.loop_exit_step is None and not self.progress.final_barriers
+        self._files.undo_step(
+            step,
+            repeats=is_training and (step < self._files.step or (step == self._files.step and bool(self._served))),
+            restarts_loader=is_training and not self.session.warming_up and self._stop_loader(),
+        )
+
+    def _stop_loader(self) -> bool:
+        """Stop the loader's workers if they write files, and return whether they do."""
+        if self._cursor is not None and self._stopped_cursor is None and self._files.has_loader_changes:
+            self._stopped_cursor = self._cursor.state()
+            self._cursor.close()
+        return self._stopped_cursor is not None
+
+    def _restart_loader(self) -> None:
+        if self._stopped_cursor is not None:
+            generators = rng.capture()
+            self._restore_cursor(self._stopped_cursor)
+            rng.restore(generators)
+
     def _recover_and_rewind(self) -> None:
         """Recover if something failed since the last block, and rewind to the step's start."""
         session = self.session
@@ -238,15 +271,17 @@ class Loop:
             if self.recover() is RecoveryOutcome.REDO:
                 self.progress.rewind_due = True
             session.segment.enter(Phase.BETWEEN)  # no longer waiting; other ranks may wait for its batch
+        self._files.before_retry()
         if self.progress.rewind_due:
             self.progress.rewind_due = False
             self._restore_step_start()
             self.barrier.scalers.forget_step()
             self._micro = 0
-            replayable = self._cursor is None or self._cursor.replayable
+            replayable = self._cursor is None or (self._cursor.replayable and self._stopped_cursor is None)
             if not all(replayable and served.is_intact() for served in self._served):
                 self._fetch_again()
             self._replay = deque(self._served)
+        self._restart_loader()
         if self._replay:
             self._offer()
 
@@ -310,6 +345,7 @@ class Loop:
         """Move the cursor. Registered generators are restored already, so undo what the loader does to them."""
         assert self._cursor is not None
         states = [(one, state_of(one)) for one in self._registered_generators]
+        self._stopped_cursor = None
         self._cursor.restore(position, verify=verify)
         for generator, state in states:
             set_state_of(generator, state)
@@ -340,7 +376,7 @@ class Loop:
         Returns None if there is no loader and every step had one batch.
         """
         if self._cursor is not None:
-            return self._cursor.state()
+            return self._stopped_cursor or self._cursor.state()
         if self._batches == self._steps_done and len(self._served) <= 1:
             return None
         return {"served": self._batches + len(self._served)}
@@ -349,6 +385,7 @@ class Loop:
     def _boundary(self) -> None:
         """Start a new step: offer the state to waiting workers and write the state record."""
         session, machine = self.session, self.session.machine
+        self._files.advance()
         cursor = self._start_cursor = self._position()
         if session.serving is not None:
             self._offer()
@@ -380,6 +417,7 @@ class Loop:
         self._weight_checker.step_begins()
         if session.checkpoints.due:
             self.checkpointer.save(cursor)
+            self._files.after_save()
 
     def _serve_as_donor(self, action: ServeState) -> None:
         """Offer the state as of the start of the current step. Used by a donor, which runs no more steps."""
@@ -503,6 +541,7 @@ class Loop:
         session = self.session
         if self._faults.ordered:
             self._faults.check_device()
+        self._files.before_barrier()
         after = session.next_lineage
         if self.in_block and not self.barrier.hook.changed_weights:
             self.recorder.check_before_barrier()
@@ -608,6 +647,7 @@ class Loop:
         Returns False if it was interrupted, in which case a step may have to be retried first.
         """
         session = self.session
+        self._files.before_retry()
         self.checkpointer.wait()  # the process may exit after this barrier
         session.groups.set_state(place=ScriptPlace.CLOSING)
         retried, self._trailing = self._trailing, self._trailing or list(self._served)
@@ -639,7 +679,9 @@ class Loop:
             return False
         except Released:
             self.progress.final_barriers = ALL_FINAL_BARRIERS
+        self._files.advance()
         if first:
+            self._files.end_loop()
             self.progress.final_step = steps
             self.digests.at_end(steps)
             self._nan_watch.at_end(steps)

@@ -98,6 +98,8 @@ class Recovery:
         self._connect_s = 0.0
         self._eager_setup = EagerSetup(session)
         self.in_step = False  # whether the recovery interrupted a step that must be retried
+        #: On each rank, gets the step from which all go on. It may use the generation's store.
+        self.on_plan: Callable[[int], None] = lambda step: None
 
     def run(self) -> RecoveryOutcome:
         """Recover, and return how to continue. Raises Released if all ranks have finished."""
@@ -183,6 +185,9 @@ class Recovery:
             self._progress.resumption_due = True
             self._rebuilding.after_vote()
             self._check_retry()
+            plan = session.machine.recovery_plan
+            if plan is not None and plan.target is not None and session.worker in generation.ranks:
+                self.on_plan(plan.target)
             report_reasons(session)
 
     def _check_retry(self) -> None:

@@ -48,5 +48,5 @@ class WrittenInputs:
         if path in self._unmarked:
             with contextlib.suppress(OSError):  # the saves report a directory that cannot be written
                 for name in list(self._unmarked.get(path, ())):
-                    os.close(posix.open(mark_of(self._checkpoints, name), os.O_WRONLY | os.O_CREAT, 0o666))
+                    os.close(posix.open(mark_of(self._checkpoints, name), os.O_WRONLY | os.O_CREAT, 0o600))
                 self._unmarked.pop(path, None)

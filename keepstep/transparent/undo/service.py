@@ -53,6 +53,7 @@ class ScriptFiles:
         self._header: LogHeader | None = None
         self._saved_step: int | None = None
         self._repeated: list[StepUndo] = []
+        self._undone: set[int] = set()  # the earlier workers' entries, in case this one has to vote again
         # The `stamp_of` the files whose right version is gone: since the resume, and for the repeated step.
         self._gone: Mapping[str, Sequence[int]] = {}
         self._gone_in_step: dict[str, Sequence[int]] = {}
@@ -98,8 +99,8 @@ class ScriptFiles:
         undos, self._repeated = self._repeated, []
         self._gone_in_step = {}
         self._watch_reads()
-        for undo in filter(lambda undo: undo.has_taken_anything, reversed(undos)):
-            if returned := undo.finish(self._fetch(undo.step, own=True).found.changes):
+        for undo in reversed(undos):
+            if returned := undo.finish(lambda: self._fetch(undos[-1].step, own=True).found.changes):
                 tracker.follow_ends(returned)
                 self._session.log(f"put back what the repeated step has not written again: {', '.join(returned[:5])}")
 
@@ -202,11 +203,12 @@ class ScriptFiles:
         assert session.store is not None and session.rank is not None
         self._begin(step)
         tracker.end_step()
+        self.stop_holding_back()
         recent = self._fetch(step, own=not is_replacement)
         own = recent.found
         if is_replacement:
             self.lost = recent
-            own.changes = recent.without_markers(own.changes)
+            own.changes = [change for change in recent.without_markers(own.changes) if change.time_ns not in self._undone]
         else:
             # The script may open such a file only once, and goes on writing to it.
             held = set(map(coverage.path_of, open_files.written_descriptors())) if own.changes else set()
@@ -219,6 +221,8 @@ class ScriptFiles:
             session.store, session.rank, session.world_size, own, lambda share: undo.carry_out(share, UndoScope.STEP)
         )
         undo.void(own.changes)
+        if is_replacement:
+            self._undone.update(change.time_ns for change in own.changes)
         undo.problems += joint.warnings
         tracker.follow_ends({change.path for change in own.changes})
         self._gone_in_step |= joint.gone
@@ -226,6 +230,10 @@ class ScriptFiles:
         for line in undo.lines():
             session.log(line)
         return undo
+
+    def stop_holding_back(self) -> None:
+        for undo in self._repeated:
+            undo.stop_holding_back()
 
     def _new_undo(self, step: int) -> StepUndo:
         session = self._session

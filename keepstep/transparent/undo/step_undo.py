@@ -6,9 +6,10 @@ until the repeated step has touched the same file.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from keepstep.checkpoint.undo_log import JobPlace, LoggedEffect
 from keepstep.transparent.sandbox import paths
@@ -62,8 +63,24 @@ class StepUndo:
         if times_ns := [change.time_ns for change in changes]:
             tracker.add(self.step, LoggedEffect.VOID, identity=times_ns)
 
-    def hold_back(self, descriptor: int, data: bytes) -> None:
-        """Take a write that the rest of an interrupted iteration makes. This suits `ChangeTracker.divert`."""
+    def hold_back_writes(self) -> None:
+        """Keep the rows of the interrupted iteration's rest out of the files, until `stop_holding_back`."""
+        tracker.divert = self._hold_back
+        atexit.register(self._write_held_rows)  # they may say why the script has ended
+
+    def stop_holding_back(self) -> None:
+        if tracker.divert == self._hold_back:
+            tracker.end_step()
+            tracker.divert = None
+            tracker.follow_ends(self._rows)
+
+    def _write_held_rows(self) -> None:
+        self.stop_holding_back()
+        for path, rows in self._rows.items():
+            with contextlib.suppress(OSError), open(path, "ab") as file:
+                file.write(rows)
+
+    def _hold_back(self, descriptor: int, data: bytes) -> None:
         path = coverage.path_of(descriptor)
         self._rows[path] = self._rows.get(path, b"") + data
         self._stamps[path] = stamp_of(path)
@@ -72,12 +89,10 @@ class StepUndo:
         """Return what the log should say about the undo."""
         return describe(UndoResult(self._result.kept, self._result.tails), self._aside, self.step)
 
-    @property
-    def has_taken_anything(self) -> bool:
-        return bool(self._stamps)
-
-    def finish(self, repeated: Iterable[PastChange]) -> list[str]:
-        """Once the step has run again with these changes, put back the rest. Returns its paths."""
+    def finish(self, fetch_changes: Callable[[], Iterable[PastChange]]) -> list[str]:
+        """Once the step has run again, put back what its changes have not replaced. Returns those paths."""
+        atexit.unregister(self._write_held_rows)
+        repeated = fetch_changes() if self._stamps else ()
         touched = {folder for change in repeated for path in change.paths for folder in coverage.lineage(path)}
         returned = []
         for path, stamp in sorted(self._stamps.items()):

@@ -17,6 +17,11 @@ def _install(module: ModuleType, patches: Patches) -> None:
     connections.install(patches)
 
 
+def watch_connections(patches: Patches) -> None:
+    """Install only the first adapter, for a model-aware script."""
+    patches.on_import({"sqlite3": lambda module: _install(module, patches)})
+
+
 def _register_rules(module: ModuleType, patches: Patches) -> None:
     from keepstep.transparent.integrations.sqlite import rules
 
