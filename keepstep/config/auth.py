@@ -64,9 +64,8 @@ def read_secret(path: Path, what: str) -> str:
             info = os.fstat(file.fileno())
             if not stat.S_ISREG(info.st_mode):
                 raise UsageError(f"{what} {path} is not a regular file")
-            is_teams = path.name == RunDirectory(
-                path.parent
-            ).read_token_file.name and private_files.is_team_directory(path.parent)
+            is_read_only = path == RunDirectory(path.parent).read_token_file
+            is_teams = is_read_only and private_files.is_team_directory(path.parent)
             if info.st_mode & (0o037 if is_teams else 0o077):
                 mode = stat.S_IMODE(info.st_mode)
                 raise UsageError(
