@@ -150,7 +150,9 @@ class Agent:
         )
         if not config.embedded:
             self.expect_remote_controller()
-        self._undo_log = UndoLogService(lambda: {worker.number: worker.spool_owner for worker in self._workers})
+        self._undo_log = UndoLogService(
+            lambda: {worker.number: worker.spool_owner for worker in self._workers}
+        )
         self._peers = PeerService(
             config, self._announcements, self._store, self._workers.segment_of, self._workers.published
         )

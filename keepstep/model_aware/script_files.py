@@ -70,7 +70,7 @@ class LoopFiles:
         leave_sandbox()
         resume, self._resume = self._resume, None
         self.step = self._session.machine.step_count - 1
-        self._files.start(lambda: self.step, resume and resume.state())
+        self._files.start(lambda: self.step, None if resume is None else resume.state())
         if resume is not None:
             resume.report()
             resume.finish()

@@ -30,7 +30,7 @@ from keepstep.transparent.loaders import rereading
 from keepstep.transparent.loaders.copies import keeper
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
-from keepstep.transparent.process import compiler_loading, gpu_choice, script_environment
+from keepstep.transparent.process import compiler_loading, gpu_choice, launch, script_environment
 from keepstep.transparent.records import CommitRecord, RecordCodec, RecordStore
 from keepstep.transparent.restarting.service import restart_evidence
 from keepstep.transparent.sandbox import early_warm_up
@@ -44,7 +44,6 @@ from keepstep.transparent.takeover.replacement import Replacement
 from keepstep.transparent.takeover.sequence import Takeover
 from keepstep.transparent.takeover.warmup import Restored
 from keepstep.transparent.tensors import TensorState
-from keepstep.transparent.process import launch
 from keepstep.transparent.undo.service import ScriptFiles
 from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.backup.buffers import BufferClient

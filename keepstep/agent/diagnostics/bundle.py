@@ -86,8 +86,8 @@ class Archive:
         self._max_archive_bytes = max_archive_bytes
         self._bytes = 0
         self._target: Any = (
-            io.BytesIO() if out is None else open(out, "wb", opener=private_files.secret_opener)
-        )  # noqa: SIM115
+            io.BytesIO() if out is None else open(out, "wb", opener=private_files.secret_opener)  # noqa: SIM115
+        )
         self._compressor = gzip.GzipFile(filename="", fileobj=self._target, mode="wb", compresslevel=6)
         self._tar = tarfile.open(fileobj=self._compressor, mode="w")  # noqa: SIM115 - closed by `finish`
         self.left_out: list[str] = []

@@ -74,7 +74,9 @@ class StateLookup:
         search = _ChangesSearch(self._peer_request(fetch), self._records.recent_changes(workers))
         if not all(map(self._records.is_local, workers)):
             await self._queries.ask(self._announcements.locations.hosts_of([fetch.rank]), search)
-        return Fetched(request=fetch.request, data=pack_parts([json.dumps(workers).encode(), *search.answers]))
+        return Fetched(
+            request=fetch.request, data=pack_parts([json.dumps(workers).encode(), *search.answers])
+        )
 
     async def _replay_log(self, fetch: Fetch) -> Fetched:
         whole = fetch.lineage == WHOLE

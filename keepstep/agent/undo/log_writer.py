@@ -116,7 +116,9 @@ class UndoLogWriter:
         if not self._has_warned:
             self._has_warned = True
             log.warning(
-                "cannot write %s (%s), so a resume may repeat rows in the script's files", self._directory, error
+                "cannot write %s (%s), so a resume may repeat rows in the script's files",
+                self._directory,
+                error,
             )
 
     def _unstored(self, entries: list[LoggedChange]) -> list[LoggedChange]:
@@ -155,7 +157,9 @@ class UndoLogWriter:
         self._key = self._key or signing_key(Path(header.checkpoints), self._environ)
         private_files.make_directory(self._directory)
         prefix = f"{header.attempt}.{header.worker}."
-        numbers = [name.removeprefix(prefix) for name in os.listdir(self._directory) if name.startswith(prefix)]
+        numbers = [
+            name.removeprefix(prefix) for name in os.listdir(self._directory) if name.startswith(prefix)
+        ]
         path = self._directory / f"{prefix}{1 + max(map(int, filter(str.isdecimal, numbers)), default=-1)}"
         self._file = open(path, "ab", opener=private_files.secret_opener)  # noqa: SIM115
         self._file.write(undo_log.signed_lines([header], self._key))

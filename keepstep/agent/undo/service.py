@@ -78,7 +78,9 @@ class UndoLogService:
         """Store the rest, within a deadline. Unless `is_final`, the workers go on with the next agent."""
         self._is_closed.set()
         owners = self._owners()
-        self.poll({number: owner._replace(is_gone=is_final or owner.is_gone) for number, owner in owners.items()})
+        self.poll(
+            {number: owner._replace(is_gone=is_final or owner.is_gone) for number, owner in owners.items()}
+        )
         self._queue.put(None)
         if self._writing is not None:
             self._writing.join(CLOSE_WAIT_S)
@@ -178,6 +180,8 @@ def _start_thread(work: Callable[[], None]) -> threading.Thread:
 def store_leftovers(segment_dir: Path) -> None:
     """Store what the spools of a killed agent still hold. Their workers must be gone. Returns within a deadline."""
     with contextlib.suppress(OSError, RuntimeError):
-        names = [name.removesuffix(SPOOL_SUFFIX) for name in os.listdir(segment_dir) if name.endswith(SPOOL_SUFFIX)]
+        names = [
+            name.removesuffix(SPOOL_SUFFIX) for name in os.listdir(segment_dir) if name.endswith(SPOOL_SUFFIX)
+        ]
         owners = {number: SpoolOwner(str(segment_dir / name)) for number, name in enumerate(names)}
         UndoLogService(lambda: owners).close()

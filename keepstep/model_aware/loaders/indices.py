@@ -116,7 +116,11 @@ class IndexSource:
         self.seed = seed if self.fixed_seed is None else self.fixed_seed
 
     def with_seed(self, indices: Any, batch: int) -> Any:
-        return indices if self.seed is None else SeededIndices(self.seed, self.epoch, batch, indices, self.name_of(batch))
+        return (
+            indices
+            if self.seed is None
+            else SeededIndices(self.seed, self.epoch, batch, indices, self.name_of(batch))
+        )
 
     def name_of(self, batch: int) -> str:
         """Return the name of one of the present pass's batches in the undo log."""

@@ -157,7 +157,9 @@ class Loop:
         self._replay: deque[TrackedBatch] = deque()
         self._trailing: list[TrackedBatch] = []  # served after the last update, until the loop has ended
         self._start_cursor: dict[str, Any] | None = None
-        self._stopped_cursor: dict[str, Any] | None = None  # the position while the loader's workers are stopped
+        self._stopped_cursor: dict[str, Any] | None = (
+            None  # the position while the loader's workers are stopped
+        )
         self._values_at_interrupt: dict[str, Any] | None = None
         self._clones_batches = False
         self._micro = 0
@@ -244,7 +246,8 @@ class Loop:
         is_training = self.session.segment.loop_exit_step is None and not self.progress.final_barriers
         self._files.undo_step(
             step,
-            repeats=is_training and (step < self._files.step or (step == self._files.step and bool(self._served))),
+            repeats=is_training
+            and (step < self._files.step or (step == self._files.step and bool(self._served))),
             restarts_loader=is_training and not self.session.warming_up and self._stop_loader(),
         )
 

@@ -29,9 +29,6 @@ from keepstep.transparent.checkpointing.header import LACKS_CHANGE
 from keepstep.transparent.checkpointing.libraries import held_libraries
 from keepstep.transparent.checkpointing.mirror_copy import MIRROR, stored_mirror
 from keepstep.transparent.checkpointing.parts import record_codec
-from keepstep.transparent.undo.logged_changes import CheckpointPosition
-from keepstep.transparent.undo.postponed import UndoState
-from keepstep.transparent.undo.resume import ResumeUndo
 from keepstep.transparent.checkpointing.start import StoredRank, with_advice
 from keepstep.transparent.collectives.store import default_store
 from keepstep.transparent.journal.lost_output import why_saved_output_is_lost
@@ -52,6 +49,9 @@ from keepstep.transparent.snapshot.type_rules import files as file_rules
 from keepstep.transparent.takeover.recovery import RecoveryThread
 from keepstep.transparent.takeover.sequence import StateSource, leave_sandbox
 from keepstep.transparent.takeover.warmup import WarmUp
+from keepstep.transparent.undo.logged_changes import CheckpointPosition
+from keepstep.transparent.undo.postponed import UndoState
+from keepstep.transparent.undo.resume import ResumeUndo
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.mirror.rebuild import RebuildError
 from keepstep.worker.process.inputs.resume_check import why_refused
@@ -117,7 +117,9 @@ class Resumption(StateSource):
         if lost_output := why_saved_output_is_lost(record.outputs):
             self.mark_inexact(lost_output)
         saved = UndoState.decode(record.undo) if record.undo else None
-        position = CheckpointPosition(saved.attempt if saved else "", stored.header.step, stored.header.saved_ns)
+        position = CheckpointPosition(
+            saved.attempt if saved else "", stored.header.step, stored.header.saved_ns
+        )
         self._files = ResumeUndo(session, launch.original().directory, position, saved)
         # The clocks were set before the script's first line. From the saved reading, a restore would count the queue.
         state = dataclasses.replace(record.state, clocks=clocks.read())
@@ -180,7 +182,9 @@ class Resumption(StateSource):
         modified_ns = os.fstat(file.fileno()).st_mtime_ns
         pauses = History.decode(self._stored.history).pauses or ()
         is_edited = any(start < modified_ns < end for start, end in pauses)
-        return self._files.restore_longer_file(file, position, is_only_writer=is_only_writer, is_edited=is_edited)
+        return self._files.restore_longer_file(
+            file, position, is_only_writer=is_only_writer, is_edited=is_edited
+        )
 
     def load_tensors(self, optimizer: Optimizer) -> MirrorSource | None:
         """Read the tensors, and connect to the other ranks."""

@@ -10,7 +10,6 @@ import builtins
 import contextlib
 import errno
 import functools
-import io
 import logging
 import os
 import re
@@ -26,23 +25,21 @@ from typing import Any, NamedTuple
 
 from keepstep.patching.patches import Patches
 from keepstep.system.linux import O_TMPFILE
-from keepstep.transparent.undo import callers
 from keepstep.transparent.journal.operations import (
     APPENDS,
     CREATIONS,
     NEED_PATH,
     REMOVALS,
     Effect,
-    FileState,
     JournalWriter,
 )
 from keepstep.transparent.journal.outputs import live_file_handlers, output_tracker
 from keepstep.transparent.journal.replay import FileReplay, opening_effect
 from keepstep.transparent.journal.timestamps import Timestamps
 from keepstep.transparent.process.executor_tasks import tasks
-from keepstep.transparent.sandbox import file_api, kernel, native, paths, places
+from keepstep.transparent.sandbox import file_api, kernel, native, paths
 from keepstep.transparent.sandbox.originals import posix
-from keepstep.transparent.undo import coverage
+from keepstep.transparent.undo import callers, coverage
 from keepstep.transparent.undo.open_files import is_appending, raw_of
 from keepstep.transparent.undo.tracker import Suspension, tracker
 from keepstep.worker.process.inputs.setup_recorder import WRITE_FLAGS
@@ -409,7 +406,9 @@ class Interceptor:
         if (found := self._locate(path, options.get("dir_fd"), follow=follow)) is None or _is_special(found):
             return original(path, flags, mode, **options)
         with file_api.named(path):
-            opened = self._open_at(found, flags, lambda at, flags: original(at or path, flags, mode, **options))
+            opened = self._open_at(
+                found, flags, lambda at, flags: original(at or path, flags, mode, **options)
+            )
         if opened in tracker.names:
             tracker.names[opened] = found
         return opened

@@ -11,7 +11,6 @@ import re
 import stat
 from collections.abc import Iterator, Sequence
 
-from keepstep.transparent.undo import storage
 from keepstep.transparent.journal.operations import (
     NOT_REPLAYED,
     Effect,
@@ -23,6 +22,7 @@ from keepstep.transparent.journal.outputs import CommittedOutput, OutputFile, ca
 from keepstep.transparent.journal.past import PastFiles
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.originals import posix
+from keepstep.transparent.undo import storage
 
 _MAX_LISTED = 3
 _ONE_REQUEST_BYTES = 64 << 10  # a client writes a file up to this size back completely or not at all

@@ -12,11 +12,11 @@ import os
 import stat
 from collections.abc import Callable
 
-from keepstep.transparent.undo import callers
 from keepstep.transparent.journal.operations import NEED_PATH, Effect, FileOperation
-from keepstep.transparent.undo.coverage import lineage
 from keepstep.transparent.sandbox import checkpoints, paths
 from keepstep.transparent.sandbox.originals import posix
+from keepstep.transparent.undo import callers
+from keepstep.transparent.undo.coverage import lineage
 
 # These look at a file that the script is about to write, but do the same whether or not it exists.
 _INDIFFERENT_FUNCTIONS = (
@@ -43,7 +43,12 @@ class MarkerFiles:
     """
 
     def __init__(
-        self, operations: list[FileOperation], inherited: set[str], on_found: Callable[[str], None], *, was_struck: bool
+        self,
+        operations: list[FileOperation],
+        inherited: set[str],
+        on_found: Callable[[str], None],
+        *,
+        was_struck: bool,
     ) -> None:
         self.unrepeated = _find_markers(operations, was_struck=was_struck)
         self.unwritten = inherited | {path for path in self.unrepeated if not paths.is_directory(path)}
@@ -86,7 +91,9 @@ def may_be_signal(operation: FileOperation) -> bool:
         or not stat.S_ISREG(before.mode)
     ):
         return False
-    return before.size_bytes <= checkpoints.MAX_MARKER_BYTES and not operation.path.endswith(checkpoints.SUFFIXES)
+    return before.size_bytes <= checkpoints.MAX_MARKER_BYTES and not operation.path.endswith(
+        checkpoints.SUFFIXES
+    )
 
 
 def _find_markers(operations: list[FileOperation], *, was_struck: bool) -> set[str]:

@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from keepstep.transparent.undo.storage import AppendedTail
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.originals import files, posix
+from keepstep.transparent.undo.storage import AppendedTail
 
 MAX_OPERATIONS = 5000
 MAX_JOURNAL_BYTES = 16 << 20

@@ -13,10 +13,10 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from keepstep.transparent.journal.operations import APPENDS, NEED_PATH, Effect
-from keepstep.transparent.undo.storage import AppendedTail, MountTable
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.history import agent_start_ns, host_identity
 from keepstep.transparent.sandbox.originals import posix
+from keepstep.transparent.undo.storage import AppendedTail, MountTable
 
 # A client writes its oldest data back first, within 30 s by Linux's default. So a loss shows in the latest files.
 MAX_CLOSED_FILES = 128

@@ -17,8 +17,8 @@ from keepstep.transparent.journal.operations import (
     FileOperation,
     SegmentJournal,
 )
-from keepstep.transparent.undo.storage import MountTable
 from keepstep.transparent.sandbox.history import host_identity
+from keepstep.transparent.undo.storage import MountTable
 
 # One of the first ranks tidies up the files in nearly every script, and all others may be replacements that ask.
 _SHARING_RANKS = 8

@@ -20,11 +20,6 @@ from collections.abc import Callable, Sequence
 from keepstep.inputs.cache_paths import is_cache
 from keepstep.system.mounts import MAX_LINKS
 from keepstep.transparent.journal import peers
-from keepstep.transparent.undo import callers, storage
-from keepstep.transparent.undo.coverage import REPLAY_COPIES, is_temporary, lineage
-from keepstep.transparent.undo.file_undo import contents_of, has_link
-from keepstep.transparent.undo.past_changes import RankChanges
-from keepstep.transparent.undo.recent_changes import RecentChanges
 from keepstep.transparent.journal.markers import MarkerFiles, may_be_signal
 from keepstep.transparent.journal.operations import (
     APPENDS,
@@ -42,6 +37,11 @@ from keepstep.transparent.journal.past import Fate, PastFiles
 from keepstep.transparent.sandbox import kernel, paths
 from keepstep.transparent.sandbox.history import host_identity
 from keepstep.transparent.sandbox.originals import files, posix
+from keepstep.transparent.undo import callers, storage
+from keepstep.transparent.undo.coverage import REPLAY_COPIES, is_temporary, lineage
+from keepstep.transparent.undo.file_undo import contents_of, has_link
+from keepstep.transparent.undo.past_changes import RankChanges
+from keepstep.transparent.undo.recent_changes import RecentChanges
 
 _PAGE_BYTES = 4096
 
@@ -68,7 +68,9 @@ class FileReplay:
         lost: RecentChanges | None = None,
     ) -> None:
         lost = lost or RecentChanges(RankChanges(""))
-        self._versions = {(change.path, *change.identity[:3]): change for change in reversed(lost.found.changes)}
+        self._versions = {
+            (change.path, *change.identity[:3]): change for change in reversed(lost.found.changes)
+        }
         self._hidden = collections.deque(peer_operations)
         self.timestamps = journal.timestamps
         self._report = report

@@ -6,21 +6,16 @@ The rank's undo log, which also has the changes of other writers, follows the sa
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
-import fcntl
-import io
 import os
 import sys
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from types import TracebackType
-from typing import Any
 
+from keepstep.checkpoint.undo_log import LoggedEffect
 from keepstep.core.causes import RecoveryFault
 from keepstep.transparent import sandbox
 from keepstep.transparent.journal import interception, peers
-from keepstep.checkpoint.undo_log import LoggedEffect
 from keepstep.transparent.journal.operations import (
     APPENDS,
     CREATIONS,
@@ -32,11 +27,6 @@ from keepstep.transparent.journal.operations import (
 )
 from keepstep.transparent.journal.outputs import output_tracker
 from keepstep.transparent.journal.replay import FileReplay
-from keepstep.transparent.undo import rows
-from keepstep.transparent.undo.coverage import covers, is_temporary
-from keepstep.transparent.undo.postponed import UndoState
-from keepstep.transparent.undo.service import ScriptFiles
-from keepstep.transparent.undo.tracker import tracker
 from keepstep.transparent.journal.written_inputs import WrittenInputs
 from keepstep.transparent.problems import end_protection_after
 from keepstep.transparent.process import launch
@@ -45,8 +35,11 @@ from keepstep.transparent.sandbox import checkpoints, memory_maps, paths
 from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.network.answers import answer_log
-from keepstep.worker.process import stop_signal
-from keepstep.worker.process.heap import tracked_objects
+from keepstep.transparent.undo import rows
+from keepstep.transparent.undo.coverage import covers, is_temporary
+from keepstep.transparent.undo.postponed import UndoState
+from keepstep.transparent.undo.service import ScriptFiles
+from keepstep.transparent.undo.tracker import tracker
 from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.session.recovery.recovery_steps import report_assumed, report_inexact
 from keepstep.worker.session.session import Session
@@ -212,7 +205,9 @@ class FileJournal:
             written = WrittenInputs(inputs, data_files, launch.original().directory, control.directory)
             interceptor.on_change.append(written.note_write)
         machine = self._session.machine
-        self._script_files.start(lambda: machine.step_count, UndoState.decode(undo_state) if undo_state else None)
+        self._script_files.start(
+            lambda: machine.step_count, UndoState.decode(undo_state) if undo_state else None
+        )
         self._update_undo_state()
         return interceptor
 
@@ -308,7 +303,9 @@ def undo_lost_segment(record: CommitRecord, step: int, script_files: ScriptFiles
     """In a replacement, undo what no replay can skip. Returns why the files may differ from an undisturbed run's."""
     journal = SegmentJournal.decode(record.journal)
     directories = {operation.path for operation in journal.operations if operation.effect is Effect.MKDIR}
-    reasons = script_files.undo_lost_step(step, directories, UndoState.decode(record.undo) if record.undo else None)
+    reasons = script_files.undo_lost_step(
+        step, directories, UndoState.decode(record.undo) if record.undo else None
+    )
     return reasons + undo_rows(without_undone(journal, script_files))
 
 
@@ -322,7 +319,10 @@ def undo_rows(journal: SegmentJournal) -> list[str]:
         elif operation.effect is Effect.STATEMENT:
             failures.append((operation.path, operation.target))
     failures += [(path, reason) for path in changes if (reason := rows.undo_changes(path, changes[path]))]
-    return [f"the lost rank's last changes of {path} may be repeated or lost: {reason}" for path, reason in failures]
+    return [
+        f"the lost rank's last changes of {path} may be repeated or lost: {reason}"
+        for path, reason in failures
+    ]
 
 
 def without_undone(journal: SegmentJournal, script_files: ScriptFiles) -> SegmentJournal:
@@ -333,7 +333,9 @@ def without_undone(journal: SegmentJournal, script_files: ScriptFiles) -> Segmen
     def is_undone(operation: FileOperation) -> bool:
         if operation.effect is Effect.PROGRAM:
             return has_logged_programs
-        return operation.effect is not Effect.MKDIR and not undone.isdisjoint((operation.path, operation.victim))
+        return operation.effect is not Effect.MKDIR and not undone.isdisjoint(
+            (operation.path, operation.victim)
+        )
 
     journal.operations = [operation for operation in journal.operations if not is_undone(operation)]
     return journal

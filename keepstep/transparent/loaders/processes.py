@@ -15,15 +15,15 @@ from typing import Any
 import torch
 from torch.utils.data import _utils
 
+from keepstep.transparent import sandbox
+from keepstep.transparent.loaders import scope
 from keepstep.transparent.loaders.copies import keeper
 from keepstep.transparent.loaders.detaching import Buffer
 from keepstep.transparent.loaders.progress import Progress
 from keepstep.transparent.loaders.worker import WorkerStart, batch_names, run_worker
-from keepstep.transparent import sandbox
-from keepstep.transparent.loaders import scope
-from keepstep.transparent.undo.tracker import tracker
 from keepstep.transparent.process import clocks
 from keepstep.transparent.snapshot.rules import declaring_functions
+from keepstep.transparent.undo.tracker import tracker
 from keepstep.worker.process.loader_processes import stop_workers
 
 _JOIN_S = 10.0

@@ -117,7 +117,13 @@ class _Channel:
     """Stands in for both queues of the worker loop."""
 
     def __init__(
-        self, number: int, requests: Any, results: Any, roots: Mapping[str, object], start: WorkerStart | None, name: str
+        self,
+        number: int,
+        requests: Any,
+        results: Any,
+        roots: Mapping[str, object],
+        start: WorkerStart | None,
+        name: str,
     ) -> None:
         self._batches = batch_names(name, number)
         tracker.batch = next(self._batches)

@@ -18,7 +18,6 @@ from keepstep.transparent.external import takeovers
 from keepstep.transparent.journal.lost_output import why_output_is_lost
 from keepstep.transparent.journal.operations import SegmentJournal
 from keepstep.transparent.journal.service import undo_lost_segment
-from keepstep.transparent.undo.service import ScriptFiles
 from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import RestoreError, list_reasons
@@ -33,6 +32,7 @@ from keepstep.transparent.takeover.recovery import RecoveryThread
 from keepstep.transparent.takeover.sequence import StateSource, leave_sandbox
 from keepstep.transparent.takeover.warmup import WarmUp
 from keepstep.transparent.tensors.restoring.rebuild import exceeds_replica
+from keepstep.transparent.undo.service import ScriptFiles
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.session.recovery.fetch import fetch_newest_record, fetch_record, retry_lookup
 from keepstep.worker.session.recovery.recovery_steps import (

@@ -83,11 +83,15 @@ class FileUndo:
         """Change the files. An error leaves that one file as it is."""
         result = self.result
         names = [
-            path for path, file in self._files.items() if file.origin or not self._tracked.is_in_new_directory(path)
+            path
+            for path, file in self._files.items()
+            if file.origin or not self._tracked.is_in_new_directory(path)
         ]
         storage.refresh([*names, *self._destroyed])
         present = {path: self._files[path] for path in names if paths.status(path) is not None}
-        result.gone = [origin for origin, destroyed in self._destroyed.items() if not _is_kept(origin, destroyed)]
+        result.gone = [
+            origin for origin, destroyed in self._destroyed.items() if not _is_kept(origin, destroyed)
+        ]
         # A new file under an old name gives way only to the old file.
         created = {path: file for path, file in present.items() if not file.origin and path not in self._old}
         self._spare_shared_directories(created)
@@ -100,7 +104,9 @@ class FileUndo:
                 self._restore(origin, self._destroyed[origin])
         wrong = {*result.gone, *result.left}
         in_place = {origin: file for origin, file in self._old.items() if origin not in wrong}
-        self._for_each(lambda path: self._cut(path, in_place[path]), [path for path in in_place if in_place[path].writes])
+        self._for_each(
+            lambda path: self._cut(path, in_place[path]), [path for path in in_place if in_place[path].writes]
+        )
         for origin, file in in_place.items():
             self._undo_in_place(origin, file)
 
@@ -187,7 +193,9 @@ class FileUndo:
                     if self._scope is UndoScope.RESUME:
                         self.result.left[path] = f"the script is not known to have created {min(others)}"
                     del created[path]
-                    own = [entry for entry in entries if entry in self._files and not self._files[entry].origin]
+                    own = [
+                        entry for entry in entries if entry in self._files and not self._files[entry].origin
+                    ]
                     created.update({entry: self._files[entry] for entry in own})
                     pending += own
 
@@ -198,7 +206,9 @@ class FileUndo:
         rotated = set(map(os.path.dirname, self.result.gone))
         for path, file in sorted(created.items(), key=lambda item: -item[1].step):
             was_postponed = path in self._tracked.postponed
-            is_in_series = checkpoints.is_numbered(path) and (was_postponed or os.path.dirname(path) in rotated)
+            is_in_series = checkpoints.is_numbered(path) and (
+                was_postponed or os.path.dirname(path) in rotated
+            )
             is_result = was_postponed or (finished_step is not None and file.step >= finished_step)
             is_log = file.may_exist and bool(file.writes)
             if (is_in_series or is_result) and not is_log and len(self.result.postponed) < MAX_POSTPONED:
@@ -226,7 +236,9 @@ class FileUndo:
             # An interrupted undo may have returned this file already, and put another under its name.
             is_same = found.st_ino == identity.inode if knows_inodes else found.st_size >= identity.size_bytes
             if path in self.result.gone and not present[path].writes:
-                self.result.gone.append(origin)  # the script may expect a file here, as when it removes a save
+                self.result.gone.append(
+                    origin
+                )  # the script may expect a file here, as when it removes a save
             elif is_same or path not in self._old:
                 returning[path] = origin
         return returning
@@ -277,7 +289,9 @@ class FileUndo:
             self._make_room(origin)
             posix.symlink(contents, origin)
         else:
-            if is_small and found is not None and found.st_ino == identity.inode:  # the script may hold it open
+            if (
+                is_small and found is not None and found.st_ino == identity.inode
+            ):  # the script may hold it open
                 self.result.kept[origin] = self._aside.copy(origin)
             else:
                 self._make_room(origin)
@@ -299,21 +313,30 @@ def has_link(change: PastChange) -> bool:
     """Whether a version that was linked still exists. Only the file's owner or the job's user can have put it there."""
     found = paths.status(change.version) if change.version and not change.digest else None
     identity = FileIdentity(*change.identity)
-    return found is not None and found.st_uid in (os.geteuid(), identity.owner) and found.st_size >= identity.size_bytes
+    return (
+        found is not None
+        and found.st_uid in (os.geteuid(), identity.owner)
+        and found.st_size >= identity.size_bytes
+    )
 
 
 def _has_inode(origin: str, destroyed: DestroyedFile) -> bool:
     """Whether a linked version has its name, because it has never lost it or an interrupted undo has returned it."""
     found = paths.status(origin)
     identity = destroyed.identity
-    is_same = found is not None and (found.st_ino, found.st_mtime_ns) == (identity.inode, identity.modified_ns)
+    is_same = found is not None and (found.st_ino, found.st_mtime_ns) == (
+        identity.inode,
+        identity.modified_ns,
+    )
     return is_same and bool(destroyed.change.version)
 
 
 def _is_kept(origin: str, destroyed: DestroyedFile) -> bool:
     change = destroyed.change
     is_directory = stat.S_ISDIR(destroyed.identity.mode)
-    return is_directory or has_link(change) or contents_of(change) is not None or _has_inode(origin, destroyed)
+    return (
+        is_directory or has_link(change) or contents_of(change) is not None or _has_inode(origin, destroyed)
+    )
 
 
 def _read(path: str) -> bytes:

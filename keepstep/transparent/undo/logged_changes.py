@@ -45,7 +45,9 @@ def _names(directory: str) -> list[str]:
 def _marks(checkpoints: str, kind: str) -> list[list[str]]:
     """Return the parts of each mark's name, of which the last is a step."""
     marks = (name.split(".") for name in _names(f"{checkpoints}/{layout.UNDO_LOG}/{kind}"))
-    return [parts for parts in marks if len(parts) == (3 if kind == _RESUMED else 2) and parts[-1].isdecimal()]
+    return [
+        parts for parts in marks if len(parts) == (3 if kind == _RESUMED else 2) and parts[-1].isdecimal()
+    ]
 
 
 def _add_marks(checkpoints: str, kind: str, names: list[str]) -> None:
@@ -76,7 +78,9 @@ class ChangeReader:
         limit: The most changes to return.
     """
 
-    def __init__(self, place: JobPlace, position: CheckpointPosition, key: bytes, *, host: str, limit: int) -> None:
+    def __init__(
+        self, place: JobPlace, position: CheckpointPosition, key: bytes, *, host: str, limit: int
+    ) -> None:
         self._checkpoints = place.checkpoints
         self._position = position
         self._key = key
@@ -86,7 +90,9 @@ class ChangeReader:
     def read(self, rank: int, world_size: int) -> RankChanges:
         """Return the changes. What cannot be read becomes a warning."""
         try:
-            numbers = (name.removeprefix("rank-") for name in _names(f"{self._checkpoints}/{layout.UNDO_LOG}"))
+            numbers = (
+                name.removeprefix("rank-") for name in _names(f"{self._checkpoints}/{layout.UNDO_LOG}")
+            )
             for number in sorted(map(int, filter(str.isdecimal, numbers))):
                 if number % world_size == rank:
                     self._read_rank(number)
@@ -114,7 +120,11 @@ class ChangeReader:
         for attempt, of_attempt in workers.items():
             steps = range(position.step if attempt == own else 0, undone.get(attempt, NO_STEP))
             is_known = attempt == own or attempt in later
-            logs = [self._log_of(attempt, rank, names, is_known=is_known) for names in of_attempt.values()] if steps else []
+            logs = (
+                [self._log_of(attempt, rank, names, is_known=is_known) for names in of_attempt.values()]
+                if steps
+                else []
+            )
             if found := sorted(filter(None, logs), key=lambda log: log.header.generation):
                 depth = [own, *later].index(attempt) if is_known else 1
                 self._collector.add(found, steps, depth=depth)
@@ -129,7 +139,9 @@ class ChangeReader:
             attempts += [
                 attempt
                 for attempt, generation, step in marks
-                if attempt not in attempts and _attempt_of(generation, known) == parent and int(step) >= first_step
+                if attempt not in attempts
+                and _attempt_of(generation, known) == parent
+                and int(step) >= first_step
             ]
         return attempts
 

@@ -134,7 +134,10 @@ class ChangeCollector:
         voided: set[int] = set()
         read = [self._read(log, steps.start, depth, voided) for log in logs]
         # A batch that its worker never got is loaded again by the next worker, or in the next attempt.
-        ends = [*(log.header.step for log in logs[1:]), steps.stop if steps.stop < NO_STEP else steps.stop - 1]
+        ends = [
+            *(log.header.step for log in logs[1:]),
+            steps.stop if steps.stop < NO_STEP else steps.stop - 1,
+        ]
         for log, end_step in zip(read, ends, strict=True):
             writes: dict[str, PastChange] = {}
             for change in self._changes(log, steps, end_step, voided):
@@ -188,7 +191,9 @@ class ChangeCollector:
                 writes.pop(path, None)
         elif limit is not None and (earlier := writes.get(change.path)) is not None:
             # Exact ranges spare other writers' bytes, but thousands of ranks may take turns in one file.
-            follows = change.start == earlier.end or (change.start > earlier.end and len(changes) > limit // 2)
+            follows = change.start == earlier.end or (
+                change.start > earlier.end and len(changes) > limit // 2
+            )
             is_alike = (change.kind, change.order[1]) == (earlier.kind, earlier.order[1])
             if follows and is_alike and change.size_bytes and earlier.size_bytes:
                 earlier.end = change.end
@@ -201,13 +206,17 @@ class ChangeCollector:
         if change.kind in WRITES:
             writes[change.path] = change
 
-    def _located(self, log: _ReadLog, entry: LoggedChange, step: int, order: Sequence[int]) -> PastChange | None:
+    def _located(
+        self, log: _ReadLog, entry: LoggedChange, step: int, order: Sequence[int]
+    ) -> PastChange | None:
         """Return the change with this job's paths, or None if its files belong to the job that this is a copy of."""
         header = log.log.header
         path = self._own_path(header, entry.path)
         target = self._own_path(header, entry.target) if entry.kind is LoggedEffect.RENAME else entry.target
         if path is None or target is None:
-            self.found.warn(f"the checkpoints are a copy of {header.checkpoints}, whose job owns {entry.path}")
+            self.found.warn(
+                f"the checkpoints are a copy of {header.checkpoints}, whose job owns {entry.path}"
+            )
             return None
         stored = log.stored.get(entry.version)
         return PastChange(
@@ -234,7 +243,9 @@ class ChangeCollector:
 
     def _is_copy(self, header: LogHeader) -> bool:
         original = header.checkpoints
-        is_other = original != self._place.checkpoints and self._real_path(original) != self._place.checkpoints
+        is_other = (
+            original != self._place.checkpoints and self._real_path(original) != self._place.checkpoints
+        )
         return is_other and self._is_directory(original)
 
     def _own_path(self, header: LogHeader, path: str) -> str | None:
@@ -251,4 +262,6 @@ class ChangeCollector:
         if stored is not None or folder == undo_log.versions_directory(header.checkpoints):
             return f"{undo_log.versions_directory(self._place.checkpoints)}/{stored.path if stored else name}"
         # A spool has ended with its job, and another job's versions must stay where they are.
-        return "" if not version or folder.endswith(undo_log.SPOOL_SUFFIX) or self._is_copy(header) else version
+        return (
+            "" if not version or folder.endswith(undo_log.SPOOL_SUFFIX) or self._is_copy(header) else version
+        )

@@ -36,7 +36,15 @@ class ProgramRecorder:
     def __init__(self, tracker: ChangeTracker, patches: Patches) -> None:
         self._tracker = tracker
         self._signature = inspect.signature(subprocess.Popen._execute_child)  # type: ignore[attr-defined]
-        if self._signature.parameters.keys() >= {"args", "executable", "cwd", "env", "shell", "c2pwrite", "errwrite"}:
+        if self._signature.parameters.keys() >= {
+            "args",
+            "executable",
+            "cwd",
+            "env",
+            "shell",
+            "c2pwrite",
+            "errwrite",
+        }:
             patches.method(subprocess.Popen, "_execute_child", self._execute_child)
         patches.function(os, "system", self._system)
 
@@ -45,7 +53,9 @@ class ProgramRecorder:
         spool = self._tracker.spool
         with contextlib.suppress(OSError):  # the job has warned that the library cannot be used
             if not HOOKS.is_turned_off():
-                return RecordingHooks(spool.folder, spool.versions, spool.versions_mount, places.shared_folders())
+                return RecordingHooks(
+                    spool.folder, spool.versions, spool.versions_mount, places.shared_folders()
+                )
         return None
 
     def _variables(self, program: str | None, environment: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
@@ -66,7 +76,9 @@ class ProgramRecorder:
     def _system(self, original: Any, /, command: Any) -> Any:
         if not (variables := self._variables("/bin/sh", _real_environment())):
             return original(command)
-        words = [f"{os.fsdecode(name)}={shlex.quote(os.fsdecode(value))}" for name, value in variables.items()]
+        words = [
+            f"{os.fsdecode(name)}={shlex.quote(os.fsdecode(value))}" for name, value in variables.items()
+        ]
         return original(f"{' '.join(words)} exec /bin/sh -c {shlex.quote(os.fsdecode(command))} sh")
 
     def _execute_child(self, original: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -11,7 +11,13 @@ from keepstep.checkpoint.undo_log import JobPlace, LoggedChange, LoggedEffect, L
 from keepstep.transparent.sandbox import checkpoints
 from keepstep.transparent.sandbox.history import host_identity
 from keepstep.transparent.undo import coverage, storage
-from keepstep.transparent.undo.past_changes import NO_STEP, ChangeCollector, PastChange, RankChanges, WorkerLog
+from keepstep.transparent.undo.past_changes import (
+    NO_STEP,
+    ChangeCollector,
+    PastChange,
+    RankChanges,
+    WorkerLog,
+)
 from keepstep.wire.store_batch import unpack_parts
 
 _CREATIONS = (LoggedEffect.CREATE, LoggedEffect.ENSURE)
@@ -39,7 +45,9 @@ class RecentChanges:
         if data is None:
             return recent
         workers, *answers = unpack_parts(data)
-        by_worker = {number: log for answer in answers for number, log in json.loads(zlib.decompress(answer)).items()}
+        by_worker = {
+            number: log for answer in answers for number, log in json.loads(zlib.decompress(answer)).items()
+        }
         logs: list[WorkerLog] = []
         # A worker may have undone the changes of those before it, so none counts beyond a missing one.
         for answer in (by_worker.get(str(worker)) for worker in json.loads(workers)):
@@ -56,7 +64,8 @@ class RecentChanges:
         found.changes = [
             change
             for change in found.changes
-            if change.kind is not LoggedEffect.CUT and (change.host == found.host or mounts.is_shared(change.path))
+            if change.kind is not LoggedEffect.CUT
+            and (change.host == found.host or mounts.is_shared(change.path))
         ]
         recent.is_known = bool(logs)
         # A step that has ended two workers may be to blame, whatever it has looked like.
@@ -68,9 +77,14 @@ class RecentChanges:
         """Leave out the files with which the lost rank may tell its successor to skip what has killed it."""
         own = [change for change in self.found.changes if not change.batch]
         moved = {
-            path for change in own if change.kind in (LoggedEffect.RENAME, LoggedEffect.REMOVE) for path in change.paths
+            path
+            for change in own
+            if change.kind in (LoggedEffect.RENAME, LoggedEffect.REMOVE)
+            for path in change.paths
         }
-        written = {change.path for change in own if change.kind in _CREATIONS or change.kind is LoggedEffect.APPEND}
+        written = {
+            change.path for change in own if change.kind in _CREATIONS or change.kind is LoggedEffect.APPEND
+        }
         markers = {
             path
             for path in written
@@ -86,7 +100,9 @@ class RecentChanges:
             directories: Those that the journal has created. They stay, because other ranks may have filled them.
         """
         changes = [
-            change for change in self.found.changes if not (change.kind in _CREATIONS and change.path in directories)
+            change
+            for change in self.found.changes
+            if not (change.kind in _CREATIONS and change.path in directories)
         ]
         chosen = [change for change in changes if not change.is_journaled]
         while True:

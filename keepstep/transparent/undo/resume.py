@@ -45,7 +45,11 @@ class ResumeUndo:
     """
 
     def __init__(
-        self, session: Session, start_directory: str, position: CheckpointPosition, saved: UndoState | None = None
+        self,
+        session: Session,
+        start_directory: str,
+        position: CheckpointPosition,
+        saved: UndoState | None = None,
     ) -> None:
         assert session.rank is not None
         self.has_loader_changes = False
@@ -54,7 +58,9 @@ class ResumeUndo:
         self._saved = saved
         self._position = position
         self._attempt = attempt_name(session)
-        self._place = JobPlace(os.path.realpath(start_directory), os.path.realpath(session.checkpoints.directory))
+        self._place = JobPlace(
+            os.path.realpath(start_directory), os.path.realpath(session.checkpoints.directory)
+        )
         folder = f"step-{position.step}-{self._attempt}"
         self._aside = SetAside(self._place, f"{folder}/rank-{self._rank}" if self._rank else folder)
         self._lines: list[str] = []
@@ -94,9 +100,13 @@ class ResumeUndo:
             logged_changes.mark_resumed(self._place.checkpoints, self._attempt, self._position)
             logged_changes.mark_undone(self._place.checkpoints, self._joint.attempts)
         except OSError as error:
-            self._session.log(f"warning: cannot record that the resume has put the script's files back: {error}")
+            self._session.log(
+                f"warning: cannot record that the resume has put the script's files back: {error}"
+            )
 
-    def restore_longer_file(self, file: io.FileIO, position: int, *, is_only_writer: bool, is_edited: bool) -> bool:
+    def restore_longer_file(
+        self, file: io.FileIO, position: int, *, is_only_writer: bool, is_edited: bool
+    ) -> bool:
         """Handle a restored file that `undo` has left longer than its `position`. Returns whether to go on at its end.
 
         Args:
@@ -107,7 +117,9 @@ class ResumeUndo:
         is_logged = self._saved is not None and not file.readable() and path not in self._rewritten
         if is_logged or is_edited:
             if "a" not in file.mode:
-                self._session.log(f"warning: {path} has grown since the checkpoint, and the script keeps that part")
+                self._session.log(
+                    f"warning: {path} has grown since the checkpoint, and the script keeps that part"
+                )
             return not file.readable()
         if is_only_writer:
             try:
@@ -127,7 +139,9 @@ class ResumeUndo:
         except (OSError, UntrustedError) as error:
             return RankChanges(host, warnings=[f"the undo log cannot be read ({error})"])
         limit = min(_MAX_JOB_CHANGES // world_size, _MAX_RANK_CHANGES) if self._rank else _MAX_RANK_CHANGES
-        return ChangeReader(self._place, self._position, key, host=host, limit=limit).read(self._rank, world_size)
+        return ChangeReader(self._place, self._position, key, host=host, limit=limit).read(
+            self._rank, world_size
+        )
 
     def _carry_out(self, share: RankChanges) -> UndoResult:
         undo = FileUndo(share, self._aside, UndoScope.RESUME)
@@ -167,9 +181,13 @@ def describe(result: UndoResult, aside: SetAside, step: int) -> list[str]:
     if names := list(map(short, result.restored)):
         lines.append(f"restored the files of step {step}: {list_reasons(names, _MAX_LISTED)}")
     if names := [short(file.path) for file in result.postponed if file.step > step]:
-        lines.append(f"these stay until the script is about to write them again: {list_reasons(names, _MAX_LISTED)}")
+        lines.append(
+            f"these stay until the script is about to write them again: {list_reasons(names, _MAX_LISTED)}"
+        )
     left = sorted((result.left | dict.fromkeys(result.gone, NO_VERSION)).items())
-    lines += [f"warning: {path} is not as it was at step {step}: {reason}" for path, reason in left[:_MAX_WARNINGS]]
+    lines += [
+        f"warning: {path} is not as it was at step {step}: {reason}" for path, reason in left[:_MAX_WARNINGS]
+    ]
     if len(left) > _MAX_WARNINGS:
         lines.append(f"warning: the same holds for {counted(len(left) - _MAX_WARNINGS, 'more file')}")
     return lines

@@ -69,7 +69,9 @@ class ScriptFiles:
         ProgramRecorder(tracker, tracker.patches)
         stop_signal.uninterruptible = open_files.WRITING_CODE
         state = state or UndoState(header.attempt, self._place)
-        self.postponed = PostponedFiles(state.postponed, SetAside(state.place, state.aside_name), self._session.log)
+        self.postponed = PostponedFiles(
+            state.postponed, SetAside(state.place, state.aside_name), self._session.log
+        )
         self._gone = state.gone
         self._watch_reads()
         generation = self._session.machine.generation
@@ -102,7 +104,9 @@ class ScriptFiles:
         for undo in reversed(undos):
             if returned := undo.finish(lambda: self._fetch(undos[-1].step, own=True).found.changes):
                 tracker.follow_ends(returned)
-                self._session.log(f"put back what the repeated step has not written again: {', '.join(returned[:5])}")
+                self._session.log(
+                    f"put back what the repeated step has not written again: {', '.join(returned[:5])}"
+                )
 
     def note_end_of_script(self) -> None:
         """Call once the script's last step is over."""
@@ -151,10 +155,14 @@ class ScriptFiles:
         session = self._session
         assert session.rank is not None
         if self._gone.get(path) == stamp_of(path):
-            reason = f"the script reads {path}, which the resume could not return to its version at the checkpoint"
+            reason = (
+                f"the script reads {path}, which the resume could not return to its version at the checkpoint"
+            )
             exit_unrestored(session, session.rank, reason, RecoveryFault.HIDDEN_STATE)
         if self._gone_in_step.get(path) == stamp_of(path):
-            report_inexact(session, f"the script reads {path}, which the interrupted step had replaced or removed")
+            report_inexact(
+                session, f"the script reads {path}, which the interrupted step had replaced or removed"
+            )
 
     # ---- recoveries -----------------------------------------------------------------------------
 
@@ -208,7 +216,9 @@ class ScriptFiles:
         own = recent.found
         if is_replacement:
             self.lost = recent
-            own.changes = [change for change in recent.without_markers(own.changes) if change.time_ns not in self._undone]
+            own.changes = [
+                change for change in recent.without_markers(own.changes) if change.time_ns not in self._undone
+            ]
         else:
             # The script may open such a file only once, and goes on writing to it.
             held = set(map(coverage.path_of, open_files.written_descriptors())) if own.changes else set()
@@ -218,7 +228,11 @@ class ScriptFiles:
         undo = self._new_undo(step)
         own.attempts = {}
         joint = undo_together(
-            session.store, session.rank, session.world_size, own, lambda share: undo.carry_out(share, UndoScope.STEP)
+            session.store,
+            session.rank,
+            session.world_size,
+            own,
+            lambda share: undo.carry_out(share, UndoScope.STEP),
         )
         undo.void(own.changes)
         if is_replacement:
@@ -237,14 +251,18 @@ class ScriptFiles:
 
     def _new_undo(self, step: int) -> StepUndo:
         session = self._session
-        undo = StepUndo(self._place, step, f"step-{step}-g{session.generation_number}-worker-{session.worker}")
+        undo = StepUndo(
+            self._place, step, f"step-{step}-g{session.generation_number}-worker-{session.worker}"
+        )
         self._repeated.append(undo)
         return undo
 
     def _fetch(self, step: int, *, own: bool) -> RecentChanges:
         data = None
         with contextlib.suppress(OSError, KeepstepError):  # the recovery then repeats those changes
-            data = self._session.link.fetch("changes", self._session.rank or 0, lineage=NEWEST if own else "").data
+            data = self._session.link.fetch(
+                "changes", self._session.rank or 0, lineage=NEWEST if own else ""
+            ).data
         return RecentChanges.decode(data, self._place, step)
 
 

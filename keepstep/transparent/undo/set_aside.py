@@ -78,7 +78,9 @@ class SetAside:
             others = [ByteRange(end, start) for (_, end), start in zip(ranges, starts, strict=True)]
             position = _copy_ranges(file.fileno(), others, file.fileno(), ranges[0].start)
             while (later_bytes := os.fstat(file.fileno()).st_size) > size_bytes:
-                position = _copy_ranges(file.fileno(), [ByteRange(size_bytes, later_bytes)], file.fileno(), position)
+                position = _copy_ranges(
+                    file.fileno(), [ByteRange(size_bytes, later_bytes)], file.fileno(), position
+                )
                 size_bytes = later_bytes
             file.truncate(position)
         return target

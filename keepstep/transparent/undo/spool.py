@@ -67,7 +67,9 @@ class ChangeSpool:
         # A line that a killed writer has left incomplete must not spoil the next.
         data = b"\n" + undo_log.line_of(change)
         if self._failure is not None:
-            data += undo_log.line_of(LoggedChange(change.step, 0, LoggedEffect.UNRECORDED, target=self._failure))
+            data += undo_log.line_of(
+                LoggedChange(change.step, 0, LoggedEffect.UNRECORDED, target=self._failure)
+            )
         try:
             self._write(undo_log.LOG, data, os.O_APPEND)
             self._failure = None

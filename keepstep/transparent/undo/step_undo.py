@@ -49,10 +49,13 @@ class StepUndo:
         except Exception as error:  # the files may stay wrong; the job must still recover
             self.problems.append(f"the interrupted step's files are not all put back: {error!r}")
         self.problems += [
-            f"the interrupted step's changes of {path} may happen twice: {reason}" for path, reason in result.left.items()
+            f"the interrupted step's changes of {path} may happen twice: {reason}"
+            for path, reason in result.left.items()
         ]
         for path, ranges in result.cuts.items():
-            tracker.add(self.step, LoggedEffect.CUT, path, identity=[offset for part in ranges for offset in part])
+            tracker.add(
+                self.step, LoggedEffect.CUT, path, identity=[offset for part in ranges for offset in part]
+            )
         # A loader writes its rows again only some steps later.
         of_loaders = {change.path for change in changes.changes if change.batch}
         self._stamps = {path: stamp_of(path) for path in {*result.kept, *result.tails} - of_loaders}
@@ -93,11 +96,15 @@ class StepUndo:
         """Once the step has run again, put back what its changes have not replaced. Returns those paths."""
         atexit.unregister(self._write_held_rows)
         repeated = fetch_changes() if self._stamps else ()
-        touched = {folder for change in repeated for path in change.paths for folder in coverage.lineage(path)}
+        touched = {
+            folder for change in repeated for path in change.paths for folder in coverage.lineage(path)
+        }
         returned = []
         for path, stamp in sorted(self._stamps.items()):
             kept_at = self._result.kept.get(path)
-            is_replaced = path in touched or stamp_of(path) != stamp or (not stamp and coverage.is_temporary(path))
+            is_replaced = (
+                path in touched or stamp_of(path) != stamp or (not stamp and coverage.is_temporary(path))
+            )
             with contextlib.suppress(OSError):  # the log has said where it is
                 if not is_replaced:
                     self._put_back(path, kept_at)

@@ -62,8 +62,12 @@ def undo_together(
     joint = JointUndo()
 
     def exchange(name: str, report: object, merge: Callable[[list[Any]], object]) -> list[Any]:
-        ranks = CombinedExchange(store=store, prefix=name, index=rank, count=world_size, timeout_s=MAX_TIMEOUT_S)
-        merged = ranks.combine(_encode(report), lambda reports: _encode(merge(list(map(json.loads, reports)))))
+        ranks = CombinedExchange(
+            store=store, prefix=name, index=rank, count=world_size, timeout_s=MAX_TIMEOUT_S
+        )
+        merged = ranks.combine(
+            _encode(report), lambda reports: _encode(merge(list(map(json.loads, reports))))
+        )
         return list(json.loads(merged))
 
     shares: list[RankChanges] = []
@@ -96,7 +100,9 @@ def undo_together(
     return joint
 
 
-def _merge_results(results: list[tuple[list[str], dict[str, list[int]]]]) -> tuple[list[str], dict[str, list[int]]]:
+def _merge_results(
+    results: list[tuple[list[str], dict[str, list[int]]]],
+) -> tuple[list[str], dict[str, list[int]]]:
     gone = [item for _, of_rank in results for item in of_rank.items()]
     return results[0][0], dict(gone[:MAX_GONE])
 

@@ -92,7 +92,10 @@ class TrackedFiles:
                 # Several ranks may log one creation, and another rank's first write may seem to precede it.
                 if earlier is None or earlier.origin == path:
                     writes = earlier.writes if earlier else []
-                    self._place(path, TrackedFile(None, change.step, change.kind is LoggedEffect.ENSURE, writes=writes))
+                    self._place(
+                        path,
+                        TrackedFile(None, change.step, change.kind is LoggedEffect.ENSURE, writes=writes),
+                    )
             case LoggedEffect.RENAME:
                 self._rename(change)
             case LoggedEffect.REMOVE | LoggedEffect.REWRITE | LoggedEffect.UPDATE:
@@ -101,7 +104,9 @@ class TrackedFiles:
     def _rename(self, change: PastChange) -> None:
         # A rank that was killed between its entry and the call has left the file, so that it is renamed again.
         renamed = self.by_path.get(change.target)
-        is_repeated = renamed is not None and renamed.rename is not None and renamed.rename.path == change.path
+        is_repeated = (
+            renamed is not None and renamed.rename is not None and renamed.rename.path == change.path
+        )
         if is_repeated and change.path not in self.by_path:
             return
         moved = self._take(change.path)
@@ -116,7 +121,11 @@ class TrackedFiles:
         if earlier is not None and earlier.rename is not None and earlier.rename.path not in self.by_path:
             # If this is still the file that the rename was to replace, that rename has not happened either.
             replaced = self.destroyed.get(change.path)
-            if replaced is not None and replaced.change.identity and replaced.change.identity == change.identity:
+            if (
+                replaced is not None
+                and replaced.change.identity
+                and replaced.change.identity == change.identity
+            ):
                 self._place(earlier.rename.path, self.by_path.pop(change.path))
                 return
         removed = self._take(change.path)

@@ -211,7 +211,9 @@ class ChangeTracker:
             return None
         if self.role is TrackerRole.FORKED and _is_loader_worker():  # nothing tells when its batches are used
             return None
-        return self.current_step() if self.is_journaled() else self.threads.step_of_caller(self.current_step())
+        return (
+            self.current_step() if self.is_journaled() else self.threads.step_of_caller(self.current_step())
+        )
 
     def step_of_change(self) -> int | None:
         """Like `step_of_caller`, for any change but a write to an open file."""
@@ -242,7 +244,9 @@ class ChangeTracker:
         # The journal must see the appends to its replay's copies.
         return coverage.REPLAY_COPIES in path or (not self._own_files.search(path) and coverage.covers(path))
 
-    def _subject(self, given: Any, dir_fd: int | None = None, *, follow: bool = False) -> tuple[int, str] | None:
+    def _subject(
+        self, given: Any, dir_fd: int | None = None, *, follow: bool = False
+    ) -> tuple[int, str] | None:
         """Return the step and the canonical path of a change of a name, or None if it is not logged."""
         if (step := self.step_of_change()) is None:
             return None
@@ -253,7 +257,9 @@ class ChangeTracker:
         return (step, path) if self._is_covered(path) else None
 
     @contextlib.contextmanager
-    def _destroying(self, step: int, kind: LoggedEffect, path: str, *, empties: bool = False) -> Iterator[None]:
+    def _destroying(
+        self, step: int, kind: LoggedEffect, path: str, *, empties: bool = False
+    ) -> Iterator[None]:
         """Keep the present version of an existing file, around the call that removes it or changes its contents."""
         time_ns = self.spool.next_time_ns()  # first, so that of two ranks the earlier has the true version
         found = paths.status(path)
@@ -264,7 +270,9 @@ class ChangeTracker:
         copy = link = None
         if not is_new and (stat.S_ISREG(found.st_mode) or stat.S_ISLNK(found.st_mode)):
             copy = self.spool.copy(path, found, step)
-            if copy is None and (kind is LoggedEffect.REMOVE or (empties and _may_get_new_inode(path, found))):
+            if copy is None and (
+                kind is LoggedEffect.REMOVE or (empties and _may_get_new_inode(path, found))
+            ):
                 link = self.spool.link(path, found)
         is_journaled = self.is_journaled() and (kind is LoggedEffect.REMOVE or empties)
         fields = {"identity": _identity(found), "version": copy or link or "", "is_journaled": is_journaled}
@@ -326,7 +334,9 @@ class ChangeTracker:
             undone_on_error.enter_context(self._destroying(step, LoggedEffect.REMOVE, victim))
             time_ns = None
             if source and target and found:
-                time_ns = self.add(step, LoggedEffect.RENAME, source[1], target=victim, identity=_identity(found))
+                time_ns = self.add(
+                    step, LoggedEffect.RENAME, source[1], target=victim, identity=_identity(found)
+                )
             elif target:
                 time_ns = self.add(step, LoggedEffect.CREATE, victim)
             try:
@@ -347,7 +357,9 @@ class ChangeTracker:
 
     # ---- opening --------------------------------------------------------------------------------
 
-    def open_with(self, given: Any, flags: int, open_file: Callable[[], Any], dir_fd: int | None = None) -> Any:
+    def open_with(
+        self, given: Any, flags: int, open_file: Callable[[], Any], dir_fd: int | None = None
+    ) -> Any:
         """Return the result of `open_file`, which opens `given` with these flags."""
         if self.on_read is not None and not flags & (os.O_WRONLY | os.O_TRUNC):
             self.on_read(given)
@@ -375,7 +387,11 @@ class ChangeTracker:
             return original(file, mode, *args, **kwargs)
         open_file = functools.partial(original, file, mode, *args, **kwargs)
         has_opener = len(args) > 5 or kwargs.get("opener") is not None  # which calls os.open itself
-        opened = open_file() if has_opener or isinstance(file, int) else self.open_with(file, _flags(mode), open_file)
+        opened = (
+            open_file()
+            if has_opener or isinstance(file, int)
+            else self.open_with(file, _flags(mode), open_file)
+        )
         if (raw := raw_of(opened)) is not None and self._written_path(raw.fileno(), is_new=True):
             self._watch(opened)
         return opened
@@ -450,10 +466,16 @@ class ChangeTracker:
             self.divert(descriptor, bytes(view))
             return len(view)
         if not open_files.is_appending(descriptor):
-            return write() if (step, path) in self._new else self._continue(step, path, descriptor, view, write)
-        return self.on_append(descriptor, view, functools.partial(self._append, step, path, descriptor, view, write))
+            return (
+                write() if (step, path) in self._new else self._continue(step, path, descriptor, view, write)
+            )
+        return self.on_append(
+            descriptor, view, functools.partial(self._append, step, path, descriptor, view, write)
+        )
 
-    def _append(self, step: int, path: str, descriptor: int, view: memoryview, write: Callable[[], int]) -> int:
+    def _append(
+        self, step: int, path: str, descriptor: int, view: memoryview, write: Callable[[], int]
+    ) -> int:
         try:
             start = os.lseek(descriptor, 0, os.SEEK_END)
         except OSError:  # the number is now that of a named pipe
@@ -466,7 +488,9 @@ class ChangeTracker:
             self.add(step, LoggedEffect.VOID, identity=[time_ns])
         return count
 
-    def _continue(self, step: int, path: str, descriptor: int, view: memoryview, write: Callable[[], int]) -> int:
+    def _continue(
+        self, step: int, path: str, descriptor: int, view: memoryview, write: Callable[[], int]
+    ) -> int:
         try:
             start = os.lseek(descriptor, 0, os.SEEK_CUR)
         except OSError:

@@ -7,7 +7,6 @@ may exit, or set a flag that a transparent-mode snapshot would carry into the ne
 from __future__ import annotations
 
 import _thread
-import contextlib
 import ctypes
 import os
 import queue

@@ -14,13 +14,13 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from keepstep.checkpoint.undo_log import LoggedEffect
 from keepstep.transparent import notices
 from keepstep.transparent.journal import interception
-from keepstep.checkpoint.undo_log import LoggedEffect
-from keepstep.transparent.undo import rows
-from keepstep.transparent.undo.tracker import tracker
 from keepstep.transparent.journal.operations import Effect
+from keepstep.transparent.undo import rows
 from keepstep.transparent.undo.rows import MAX_ROW_BYTES, ROWID, RowChange, TableShape, quoted
+from keepstep.transparent.undo.tracker import tracker
 
 MAX_COLUMNS = 120  # SQLite passes at most 127 arguments to a function
 MAX_ROWS = 10_000  # of one connection in one segment

@@ -41,7 +41,7 @@ class _State(ctypes.Structure):
         item = os.fsencode(folder) + b"\0"
         if b"\0" + item in b"\0" + bytes(self.shared):
             return
-        start = self.shared_bytes
+        start: int = self.shared_bytes
         end = start + len(item)
         if end > len(self.shared):
             raise OSError(errno.ENOSPC, "The sandbox cannot share more cache directories", folder)

@@ -14,10 +14,10 @@ import weakref
 from typing import Any, Protocol
 
 from keepstep.transparent.journal.outputs import output_tracker
-from keepstep.transparent.undo.storage import MountTable
 from keepstep.transparent.process import cpython
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.snapshot.rules import SnapshotRule, UncopyableError, register_rule
+from keepstep.transparent.undo.storage import MountTable
 
 _STANDARD_STREAMS = ("__stdin__", "__stdout__", "__stderr__")
 # How /proc shows the path of a removed file. An NFS client renames the file instead, until it is closed.

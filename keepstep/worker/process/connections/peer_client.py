@@ -64,7 +64,9 @@ class PeerDirectory:
             self._mirror_nodes, self.mirrors_pending = announce.mirrors, announce.mirrors_pending
             self._former_mirror_nodes = announce.former_mirrors
             self._mirror_owners = announce.mirror_owners
-            self.fresh_since = announce.generation.number if announce.generation.fresh else announce.fresh_since
+            self.fresh_since = (
+                announce.generation.number if announce.generation.fresh else announce.fresh_since
+            )
 
     @property
     def has_mirrors(self) -> bool:

@@ -28,9 +28,9 @@ from keepstep.transparent.integrations.sqlite import connections
 from keepstep.transparent.journal import interception, operations
 from keepstep.transparent.journal.operations import JournalWriter, SegmentJournal
 from keepstep.transparent.journal.replay import FileReplay
-from keepstep.transparent.undo.rows import undo_changes
 from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.sandbox.history import host_identity
+from keepstep.transparent.undo.rows import undo_changes
 
 KILLED = 9
 SCHEMA = """

@@ -5,10 +5,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from keepstep.transparent.undo import storage
 from keepstep.transparent.journal.operations import Effect, FileOperation, SegmentJournal
 from keepstep.transparent.journal.replay import FileReplay
 from keepstep.transparent.sandbox.history import host_identity
+from keepstep.transparent.undo import storage
 
 
 @pytest.mark.parametrize("is_on_server", [False, True])

@@ -10,15 +10,15 @@ import time
 from pathlib import Path
 
 import pytest
-
-from keepstep.checkpoint import layout, signing
 from keepstep.transparent.checkpointing.script_files import assign_changes
-from keepstep.transparent.journal import logged_changes, set_aside, storage, undo_log
 from keepstep.transparent.journal.logged_changes import ChangeReader, CheckpointPosition
 from keepstep.transparent.journal.postponed import PostponedFiles
 from keepstep.transparent.journal.set_aside import SetAside
 from keepstep.transparent.journal.undo import FileUndo
 from keepstep.transparent.journal.undo_log import JobPlace
+
+from keepstep.checkpoint import layout, signing
+from keepstep.transparent.journal import logged_changes, set_aside, storage, undo_log
 from keepstep.transparent.sandbox.originals import posix
 
 WORKER = Path(__file__).with_name("logged_worker.py")
