@@ -11,6 +11,7 @@ from keepstep.checkpoint.signing import UntrustedError, signing_key
 from keepstep.checkpoint.undo_log import JobPlace, LoggedEffect
 from keepstep.core.text import counted
 from keepstep.transparent.problems import list_reasons
+from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.history import host_identity
 from keepstep.transparent.undo import logged_changes
 from keepstep.transparent.undo.file_undo import NO_VERSION, FileUndo, UndoResult, UndoScope
@@ -132,7 +133,7 @@ class ResumeUndo:
     def _read(self) -> RankChanges:
         host = host_identity()
         world_size = self._session.world_size
-        if not os.path.isdir(f"{self._place.checkpoints}/{layout.UNDO_LOG}"):
+        if not paths.is_directory(f"{self._place.checkpoints}/{layout.UNDO_LOG}"):
             return RankChanges(host)
         try:
             key = signing_key(Path(self._place.checkpoints))
