@@ -134,7 +134,13 @@ def test_only_entry_points_import_integrations(graph):
     importers = {name for member in members for name in graph.find_modules_that_directly_import(member)}
     assert importers - members == {
         f"keepstep.transparent.{name}"
-        for name in ("hooks", "startup.bootstrap", "startup.drill_main", "startup.spare_server")
+        for name in (
+            "hooks",
+            "startup.bootstrap",
+            "startup.contained",
+            "startup.drill_main",
+            "startup.spare_server",
+        )
     }
 
 

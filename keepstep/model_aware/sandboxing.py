@@ -17,7 +17,10 @@ _rank_setup = b""
 
 def contain(*, resumes: bool) -> None:
     """Call in a worker that repeats the setup. One that a wrapper program has started enters only now."""
-    sandbox.enter(hides=False)
+    if not sandbox.active():
+        from keepstep.transparent.startup import contained  # slow to import, and rarely needed here
+
+        contained.enter()
     if resumes:
         sandbox.share_new_files()
 

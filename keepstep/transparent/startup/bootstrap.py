@@ -114,7 +114,6 @@ def run(command: Sequence[str]) -> None:
     """Run `[python, -u, ...]` in this process, in the role that the agent has given it."""
     role = os.environ.pop(BOOTSTRAP_VARIABLE)
     if role == "contained":
-        catalog.declare()
         contained.run(command)
         return
     restart_evidence.take_request()

@@ -9,6 +9,7 @@ import os
 from collections.abc import Sequence
 
 from keepstep.transparent import sandbox
+from keepstep.transparent.integrations import catalog
 from keepstep.worker.process import script_runner
 from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.process.output import print_own
@@ -16,10 +17,16 @@ from keepstep.worker.session import rank_environment
 from keepstep.worker.session.startup import spare_start
 
 
+def enter() -> None:
+    """Enter the sandbox, with the integrations' native file functions, some of which bypass the C library."""
+    catalog.declare()
+    sandbox.enter(hides=False)
+
+
 def run(command: Sequence[str]) -> None:
     """Run `[python, -u, ...]` in this process. It has a rank already if it is to resume from a checkpoint."""
     try:
-        sandbox.enter(hides=False)
+        enter()
     except OSError:  # as during a cleanup, which must not count as this spare's failure
         spare_start.report_storage_failure(succeeded=False)
         raise

@@ -18,6 +18,7 @@ if variant == "early":  # before Keepstep is imported, and before the process ha
 
 import torch  # noqa: E402
 import torch.distributed as dist  # noqa: E402
+from safetensors.torch import save_file  # noqa: E402
 
 import keepstep  # noqa: E402
 
@@ -36,6 +37,7 @@ if run.rank == 0:
     subprocess.run(
         "echo a b > scratch/data/vocabulary && ln -sf config.json scratch/link", shell=True, check=True
     )
+    save_file({"table": torch.ones(2)}, "scratch/table.safetensors")  # it bypasses the C library
     Path("starting").write_text("the loop removes this")
     metrics = open("metrics.csv", "w", buffering=1)  # noqa: SIM115
     print("step", file=metrics)

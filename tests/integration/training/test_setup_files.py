@@ -31,6 +31,8 @@ def contents(path: Path) -> object:
     if path.suffix == ".db":
         with contextlib.closing(sqlite3.connect(path)) as database:
             return database.execute("SELECT * FROM steps ORDER BY number").fetchall()
+    if path.suffix == ".safetensors":
+        return path.read_bytes()
     return torch.load(path) if path.suffix == ".pt" else path.is_dir() or path.read_text()
 
 
@@ -57,6 +59,16 @@ def test_replacement_leaves_the_files_of_torchrun(options, expected, tmp_path: P
     found = files(tmp_path)
     assert found.pop("early.log") == "".join(f"step {number}\n" for number in range(12))
     assert found == expected
+
+
+def test_replacement_that_a_shell_has_started_enters_the_sandbox_in_init(expected, tmp_path: Path) -> None:
+    shell = ("--no-python", "sh", "-c", f'exec {sys.executable} "$@"', "sh")
+    job = run_job(
+        tmp_path / "run", arguments(tmp_path, "plain"), ranks=2, spares=1, faults=[KILL], options=shell
+    )
+
+    assert job.status == 0 and len(job.ledger("incident_closed")) == 1, job.output
+    assert files(tmp_path) == expected
 
 
 def test_replacement_can_use_a_folder_that_its_own_setup_has_named(tmp_path: Path) -> None:
