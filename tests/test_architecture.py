@@ -141,7 +141,7 @@ def test_only_entry_points_import_integrations(graph):
             "startup.drill_main",
             "startup.spare_server",
         )
-    }
+    } | {"keepstep.model_aware.script_files"}
 
 
 # Variables and hooks that their modules let any program set, and counters that a restore continues.

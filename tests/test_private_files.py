@@ -16,12 +16,12 @@ EXEMPT = {
     """,
     "the script's files, and stand-ins for them": """
         agent/workers/stale_locks.py transparent/integrations/ transparent/journal/ transparent/sandbox/
-        transparent/process/script_environment.py transparent/restarting/guard.py
+        transparent/process/script_environment.py transparent/restarting/guard.py transparent/undo/
         transparent/snapshot/interpreter/library_values.py transparent/snapshot/type_rules/files.py
     """,
     "files in a private directory, or that exist already": """
         agent/workers/cleanup.py agent/workers/kept_directory.py launcher/wrapping/command.py
-        launcher/wrapping/hooks.py ledger/files.py model_aware/doctor_workload.py model_aware/unregistered/watch.py
+        launcher/wrapping/hooks.py ledger/files.py model_aware/doctor_workload.py
         tools/doctor/gpu/ transparent/process/compiler_loading.py transparent/startup/spare.py
         wire/memory/background.py
     """,

@@ -28,7 +28,7 @@ REDACTED = b"***"
 TEXT_FIELDS = frozenset({
     "applied", "changed_inputs", "detail", "differences", "error", "evidence", "failure", "ignored", "machine_error",
     "message", "notices", "problem", "reason", "refusal", "rejection", "storage_error", "summary", "traceback",
-    "unrepeatable_reason", "unverified",
+    "uncontained_reason", "unrepeatable_reason", "unverified",
 })  # fmt: skip
 
 _Event = TypeVar("_Event")

@@ -7,6 +7,7 @@ ends), logs/, reports/, evidence/.
 from __future__ import annotations
 
 import json
+import errno
 import os
 import pwd
 import secrets
@@ -121,7 +122,8 @@ class RunDirectory:
             for part in _PARTS:
                 private_files.make_directory(self.path / part)
         except OSError as error:
-            raise self.unwritable(error.strerror) from None
+            is_file = isinstance(error, FileExistsError)
+            raise self.unwritable(os.strerror(errno.ENOTDIR) if is_file else error.strerror) from None
         if not os.access(self.path, os.W_OK | os.X_OK):
             raise self.unwritable("permission denied")
 

@@ -11,7 +11,7 @@ UNIT_LANES = ("quick", "slow")  # their tests are in the gate, unless they are m
 
 # The folders and files of each lane, under tests/. Slow tests in those of `quick` go to `slow`.
 PATHS = {
-    "quick": ("unit", "scenarios", "sim", "support", "test_architecture.py"),
+    "quick": ("unit", "scenarios", "sim", "support", "test_architecture.py", "test_private_files.py"),
     "slow": ("model",),
     "recovery": ("integration/recovery", "integration/training", "integration/checkpoints", "torch_versions"),
     "cluster": ("integration/cluster", "integration/agent", "integration/multi_agent", "integration/launch"),

@@ -107,6 +107,7 @@ NOT_DRILLED_HERE = {
     "late_run_ids.py": "drilled in test_run_names.py",
     "scoreboard.py": "a module",
     "services.py": "drilled in test_services.py",
+    "setup_output.py": "writes a setup's files, for resumes",
     "shared_memory.py": "drilled in test_shared_memory.py",
     "shared_setup.py": "drilled in test_setup_results.py",
     "sqlite_rows.py": "drilled in test_sqlite.py",

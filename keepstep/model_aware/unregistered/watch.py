@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from keepstep.model_aware.loaders.generators import PipelineGenerators
 from keepstep.model_aware.state.variables import LOST_IN_RECOVERY
 from keepstep.model_aware.unregistered.detector import Detector, SuspectedValue
+from keepstep.system import private_files
 from keepstep.worker.process.output import log_thread
 
 if TYPE_CHECKING:
@@ -76,5 +77,5 @@ def _report(session: ModelAwareSession, suspects: list[SuspectedValue]) -> None:
 
 
 def _append_line(path: Path, line: str) -> None:
-    with contextlib.suppress(OSError), path.open("a") as file:
+    with contextlib.suppress(OSError), open(path, "a", opener=private_files.opener) as file:
         file.write(line + "\n")

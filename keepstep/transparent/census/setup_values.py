@@ -29,7 +29,7 @@ from keepstep.transparent.census import objects
 from keepstep.transparent.census.inventory import LibraryInventory
 from keepstep.transparent.census.objects import CensusKind
 from keepstep.transparent.census.watches import Variable
-from keepstep.transparent.sandbox import kernel, paths
+from keepstep.transparent.sandbox import kernel, paths, places
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.snapshot.interpreter.library_values import (
     MIN_ID_CHARS,
@@ -161,13 +161,13 @@ def _stamps_of(second: int) -> list[str]:
 
 
 def _is_temporary(path: str) -> bool:
-    folder = paths.enclosing(path, ("/dev/shm", os.path.realpath(tempfile.gettempdir())))
+    folder = paths.enclosing(path, ("/dev/shm", places.temporary_folder()))
     return folder is not None and not paths.within(os.getcwd(), folder)
 
 
 def _may_be_new(path: str, started_ns: int) -> bool:
     """A setup also makes sure of folders that exist, such as /tmp. Not every file system has birth times."""
-    if any(paths.within(folder, path) for folder in (tempfile.gettempdir(), os.path.expanduser("~"))):
+    if any(paths.within(folder, path) for folder in (places.temporary_folder(), os.path.expanduser("~"))):
         return False
     return (kernel.birth_time_ns(path) or started_ns) >= started_ns - _CLOCK_SLACK_NS
 

@@ -1,6 +1,6 @@
 """Finds the output that a lost node had only in its cache. README.md gives the rules.
 
-Call these functions before leaving the sandbox, which creates the missing ones among a rank's open files.
+Call these functions before leaving the sandbox, which creates the rank's missing files.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ from keepstep.transparent.journal.operations import (
     SegmentJournal,
 )
 from keepstep.transparent.journal.past import Fate, PastFiles
-from keepstep.transparent.sandbox import kernel, paths
+from keepstep.transparent.sandbox import kernel, paths, places
 from keepstep.transparent.sandbox.history import host_identity
 from keepstep.transparent.sandbox.originals import files, posix
 from keepstep.transparent.undo import callers, storage
@@ -403,7 +403,7 @@ class FileReplay:
         if path not in self._created or not is_temporary(path):
             return False
         folder = os.path.dirname(path)
-        if paths.status(path) is None or folder == os.path.realpath(tempfile.gettempdir()):
+        if paths.status(path) is None or folder == places.temporary_folder():
             return True
         # The kill has left it behind. This process has run the same code to its end, with another random name.
         counterparts = [

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import subprocess
 import sys
@@ -29,7 +30,7 @@ from keepstep.transparent.sandbox.memory_maps import PrivateMaps
 from keepstep.transparent.sandbox.network.answers import answer_log
 from keepstep.transparent.sandbox.new_files import NewFiles
 from keepstep.transparent.sandbox.places import Places
-from keepstep.transparent.sandbox.recorder import HistoryBuilder, find_created
+from keepstep.transparent.sandbox.recorder import MAX_CREATED, HistoryBuilder, find_created
 from keepstep.transparent.sandbox.view import FileObserver, View
 from keepstep.worker.process.output import print_own
 
@@ -240,7 +241,9 @@ def end_setup() -> None:
 
 def describe_setup() -> bytes:
     """In a model-aware rank, return a history that hides nothing, and tells which files its setup has created."""
-    created = find_created(process_start_ns(), os.getcwd())
+    # In a resumed rank, those that the first run has created are older than this process.
+    written = () if _current is None else itertools.islice(_current.new_files.written(), MAX_CREATED)
+    created = find_created(process_start_ns(), os.getcwd(), written)
     return History(NEVER_NS, host=host_identity(), created=created).encode()
 
 

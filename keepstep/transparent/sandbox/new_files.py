@@ -54,6 +54,15 @@ class NewFiles:
             if is_directory:
                 yield from self.missing(path)
 
+    def written(self, folder: str = "") -> Iterator[str]:
+        """Yield the files that the warm-up has written, whether or not they have a real one of the same name."""
+        for name in self._names(folder):
+            path = f"{folder}/{name}"
+            if paths.is_directory(self._root + path):
+                yield from self.written(path)
+            elif not self._stands_for_real_files(path):
+                yield path
+
     def _names(self, folder: str) -> list[str]:
         try:
             return [name for name in posix.listdir(self._root + folder) if not name.startswith(MARKERS)]

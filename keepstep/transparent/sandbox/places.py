@@ -10,8 +10,10 @@ import os
 import re
 import secrets
 import tempfile
+from pathlib import Path
 
 from keepstep.inputs.temporary_space import with_room_first
+from keepstep.system import private_files
 from keepstep.system.linux import O_PATH
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.originals import posix
@@ -64,8 +66,8 @@ class Places:
         if run_dir := os.environ.get("KEEPSTEP_RUN_DIR"):
             # Not the whole run directory: it may also be the script's output directory.
             own += [f"{run_dir}/logs", f"{run_dir}/reports"]
-        for folder in (self.temporary_names, *own):
-            os.makedirs(folder, exist_ok=True)
+        for folder in (*own, self.temporary_names):
+            private_files.make_directory(Path(folder))
         own += [sockets, segments]
         own.append(os.environ.get("CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps"))
         self.own = {os.path.realpath(folder) for folder in own if os.path.isdir(folder)}
@@ -134,7 +136,12 @@ def _own_folders() -> tuple[tuple[str, ...], str, str]:
     own = [os.path.dirname(os.environ.get(name, "")) for name in ("KEEPSTEP_SOCKET", "KEEPSTEP_PAGE")]
     if run_dir := os.environ.get("KEEPSTEP_RUN_DIR"):
         own += [f"{run_dir}/logs", f"{run_dir}/reports", f"{run_dir}/faults"]
-    return tuple(map(os.path.realpath, filter(None, own))), os.path.realpath(_system_temporary()), os.getcwd()
+    return tuple(map(os.path.realpath, filter(None, own))), temporary_folder(), os.getcwd()
+
+
+def temporary_folder() -> str:
+    """Return tempfile's directory, inside a patch. `gettempdir` would create a file while it holds its lock."""
+    return os.path.realpath(os.fsdecode(tempfile.tempdir or os.environ.get("TMPDIR") or "/tmp"))
 
 
 def caches_of_job(start_directory: str) -> tuple[str, ...]:

@@ -64,7 +64,7 @@ def is_temporary(path: str) -> bool:
     folder, name = os.path.split(path)
     if is_cache(name, of_tool=True):  # `.cache` is hidden, but stays
         return False
-    return bool(_TEMPORARY_NAME.search(name)) or folder == os.path.realpath(tempfile.gettempdir())
+    return bool(_TEMPORARY_NAME.search(name)) or folder == places.temporary_folder()
 
 
 def lineage(path: str) -> Iterator[str]:

@@ -462,10 +462,13 @@ class ChangeTracker:
         step = self.step_of_caller()
         if step is None or (path := self._written_path(descriptor)) is None or not (view := bytes_of(data)):
             return write()
-        if self.divert is not None and (step, path) not in self._new:
+        is_appending = open_files.is_appending(descriptor)
+        # A file that the repetition has created or emptied needs its contents. A loader worker does not note which.
+        is_old = is_appending if self.role is TrackerRole.LOADER_WORKER else (step, path) not in self._new
+        if self.divert is not None and is_old:
             self.divert(descriptor, bytes(view))
             return len(view)
-        if not open_files.is_appending(descriptor):
+        if not is_appending:
             return (
                 write() if (step, path) in self._new else self._continue(step, path, descriptor, view, write)
             )

@@ -10,6 +10,8 @@ from keepstep.native.libraries import BUILD_COMMAND, EXTENSION, HOOKS
 from keepstep.system.mounts import MAX_LINKS
 from keepstep.transparent.sandbox import kernel, paths, shadow
 from keepstep.transparent.sandbox.libc.hooks import STATE_OFFSET
+from keepstep.checkpoint import undo_log
+from keepstep.transparent.undo import programs, spool
 from tests.support.needs import skip_or_fail
 
 SHOW_EXTENSION = """
@@ -99,4 +101,9 @@ def test_hooks_have_the_constants_of_the_python_modules():
         "UNFILTERED": kernel.UNFILTERED,
         "FILTER_PROBE": kernel.FILTER_PROBE,
         "STATE_OFFSET": STATE_OFFSET,
+        "HEAD_BYTES": undo_log.HEAD_BYTES,
+        "MAX_COPY_BYTES": spool.MAX_COPY_BYTES,
+        "MAX_STEP_COPY_BYTES": spool.MAX_STEP_COPY_BYTES,
+        "HIDDEN_VERSIONS": spool.HIDDEN_VERSIONS,
+        "STEP_VARIABLE": programs.STEP_VARIABLE,
     }

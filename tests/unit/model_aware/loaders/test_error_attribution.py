@@ -18,7 +18,7 @@ CALLS: dict[str, tuple[Callable[[], Any], bool]] = {
     "batches": (lambda: batches._versions(BAD), True),
     "indices": (lambda: len(indices.IndexSource(BAD, "sampler")), True),
     "samplers": (lambda: samplers.sampler_chain(BAD), True),
-    "loader_workers": (lambda: loader_workers._seed_and_unwrap([], 0, 0, None), True),
+    "loader_workers": (lambda: loader_workers._seed_and_unwrap([], 0, 0, None, ""), True),
     "the script's sampler": (
         lambda: Cursor(DataLoader(ROWS, sampler=WeightedRandomSampler([-1.0, 1.0], 2))).next_batch(),
         False,

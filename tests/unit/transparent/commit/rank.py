@@ -95,7 +95,7 @@ class Rank:
         self._connect(Generation(number=0, ranks=(0, 1), fresh=True))
         self.recovery = Recovery(session, parts)
         self.progress = LoopProgress()
-        names = ("store", "mirror", "census", "inputs", "drills", "saver", "faults")
+        names = ("store", "mirror", "census", "inputs", "drills", "saver", "faults", "script_files")
         self.commits = coordinator.CommitCoordinator(
             session,
             parts,

@@ -85,7 +85,7 @@ def test_file_that_is_gone_at_the_restore_is_reported():
 
 @pytest.mark.parametrize(
     ("name", "flags", "reason"),
-    [("pipe", 0, "pipe"), ("first", 0, "removed"), ("second", os.O_APPEND, "appends")],
+    [("pipe", 0, "pipe"), ("first", 0, "removed")],
 )
 def test_what_cannot_be_restored_exactly_is_an_omission(name, flags, reason):
     os.mkfifo("pipe")

@@ -12,16 +12,19 @@ import pickle
 import sys
 from pathlib import Path
 
+from keepstep.checkpoint.undo_log import LogHeader
 from keepstep.transparent.integrations import descriptors
 from keepstep.transparent.journal import interception, lost_output, outputs, replay
 from keepstep.transparent.journal.operations import JournalWriter, SegmentJournal
 from keepstep.transparent.journal.outputs import output_tracker
 from keepstep.transparent.snapshot.rules import rule_for
 from keepstep.transparent.snapshot.type_rules import files
+from keepstep.transparent.undo.tracker import tracker
 
 NODE, RECORD = sys.argv[1:]
 outputs.cache_identity = lost_output.cache_identity = replay.host_identity = lambda: NODE
 interceptor = interception.install()
+tracker.begin(LogHeader("", "", ""))
 reasons = []
 keeps_results = True
 

@@ -23,14 +23,16 @@ from datetime import datetime
 from os import remove
 from pathlib import Path
 
+from keepstep.checkpoint.undo_log import LogHeader
 from keepstep.patching.patches import Patches
 from keepstep.transparent.integrations.sqlite import connections
 from keepstep.transparent.journal import interception, operations
 from keepstep.transparent.journal.operations import JournalWriter, SegmentJournal
 from keepstep.transparent.journal.replay import FileReplay
+from keepstep.transparent.journal.service import undo_rows
 from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.sandbox.history import host_identity
-from keepstep.transparent.undo.rows import undo_changes
+from keepstep.transparent.undo.tracker import tracker
 
 KILLED = 9
 SCHEMA = """
@@ -460,9 +462,11 @@ def work(segment, base, kill_at):
             print(reason, file=file)
 
     interceptor, writer = interception.install(), JournalWriter(store, host_identity())
+    tracker.begin(LogHeader("", "", ""))
     if stored.exists():
         journal = SegmentJournal.decode([stored.read_bytes()])
-        undo_changes(journal, report)
+        for reason in undo_rows(journal):
+            report(reason)
         replay = FileReplay(journal, report, lambda path: report(f"marker {os.path.basename(path)}"))
         writer.inherit(journal)
         interceptor.begin_replay(replay)

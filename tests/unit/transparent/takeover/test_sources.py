@@ -83,7 +83,8 @@ def stand_in(monkeypatch, parts):
 def make_replacement(session, parts, stand_in):
     stand_in(replacement, "sandbox", "leave_sandbox", "process_inputs", "after_warm_up", "History")
     stand_in(replacement, "fetch_record", "fetch_newest_record", "retry_lookup", "exceeds_replica")
-    stand_in(replacement, "takeovers", "undo_changes")
+    stand_in(replacement, "takeovers", "undo_lost_segment")
+    parts.undo_lost_segment.return_value = []
     parts.retry_lookup.side_effect = lambda lookup: lookup()
     parts.fetch_newest_record.return_value.data = encoded(1)
     parts.fetch_record.return_value.data = encoded(0)
@@ -94,7 +95,7 @@ def make_replacement(session, parts, stand_in):
     session.announced = Generation(number=1, ranks=(0, 1))
     codec = RecordCodec("token", "job", 1)
     return lambda: replacement.Replacement(
-        session, parts.script, parts.recovery, parts.rebuilder, codec, 1, parts.on_restored
+        session, parts.script, parts.recovery, parts.rebuilder, codec, parts.files, 1, parts.on_restored
     )
 
 
@@ -198,7 +199,7 @@ def test_replacement_reports_changed_inputs_as_inexact(make_replacement, session
     source.end_warm_up()
     source.resume(None)
     assert [event.reason for event in session.sent(RecoveryInexact)] == ["train.bin has changed"]
-    expected = ["leave_sandbox", "undo_changes", "on_restored"]
+    expected = ["leave_sandbox", "undo_lost_segment", "on_restored"]
     assert calls_of(parts, expected) == expected
 
 
@@ -229,7 +230,7 @@ def make_resumption(session, parts, stand_in, monkeypatch):
     parts.script.tensors.restore.receive_stored.return_value = []
     parts.checkpoints.applies_changes = False
     parts.checkpoints.reject.side_effect = Exited
-    monkeypatch.setattr(resumption, "ScriptFiles", lambda *_: parts.files)
+    monkeypatch.setattr(resumption, "ResumeUndo", lambda *_: parts.files)
     session.checkpoints = parts.checkpoints
     session.announced = Generation(number=0, ranks=(0, 1), fresh=True)
     session.join()

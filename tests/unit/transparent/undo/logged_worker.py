@@ -1,23 +1,36 @@
-"""One worker with an undo log, without a job: `logged_worker.py CHECKPOINTS ATTEMPT RANK STEP CODE`.
+"""One worker with an undo log, without a job: `logged_worker.py CHECKPOINTS ATTEMPT RANK WORKER STEP CODE`.
 
-The code calls `commit()` at the end of each step, and may end with `crash()`.
+The code calls `commit()` at the end of each step. Its spool stays beside `KEEPSTEP_PAGE`.
 """
 
 import logging
 import logging.handlers
 import os
-import shutil  # noqa: F401 - for the code
+import queue  # noqa: F401 - for the code
+import shutil  # noqa: F401
+import sqlite3  # noqa: F401
+import subprocess  # noqa: F401
 import sys
-import time
+import threading
 
-from keepstep.transparent.journal import interception, undo_log
+from keepstep.checkpoint.undo_log import LoggedEffect, LogHeader
+from keepstep.patching.patches import Patches
+from keepstep.transparent.integrations.sqlite import watch_connections
+from keepstep.transparent.journal import interception
 from keepstep.transparent.journal.operations import JournalWriter
+from keepstep.transparent.sandbox.history import host_identity
+from keepstep.transparent.undo.programs import ProgramRecorder
+from keepstep.transparent.undo.tracker import tracker
 
-CHECKPOINTS, ATTEMPT, RANK, STEP, CODE = sys.argv[1:]
+CHECKPOINTS, ATTEMPT, RANK, WORKER, STEP, CODE = sys.argv[1:]
+step = int(STEP)
+header = LogHeader(host_identity(), os.getcwd(), CHECKPOINTS, ATTEMPT, int(RANK), int(WORKER), 0, step)
 interceptor = interception.install()
-place = undo_log.JobPlace(os.getcwd(), CHECKPOINTS)
-log = interceptor.undo_log = undo_log.UndoLog(place, ATTEMPT, rank=int(RANK), worker=os.getpid(), warn=print)
-log.step = int(STEP)
+watch_connections(Patches())
+tracker.current_step = lambda: step
+tracker.spool.begin(header)
+tracker.begin(header)
+ProgramRecorder(tracker, tracker.patches)
 
 
 def begin_segment():
@@ -25,9 +38,12 @@ def begin_segment():
     interceptor.begin_segment(lambda: writer)
 
 
-def commit():
+def commit(*, saves=True):
+    global step
     interceptor.end_segment()
-    log.step += 1
+    step += 1
+    if saves:
+        tracker.add(step, LoggedEffect.SAVED)
     begin_segment()
 
 
@@ -42,25 +58,24 @@ def logger(name, **options):
     return found
 
 
+def in_thread(function, *arguments):
+    thread = threading.Thread(target=function, args=arguments)
+    thread.start()
+    thread.join()
+
+
+def unseen(code):
+    """Run code as another program would."""
+    with tracker.suspended, interceptor.suspended:
+        exec(code)
+
+
 def lose_log():
-    """Write what is queued, and nothing that follows."""
-    log.note = lambda *_: None
-    log.close()
-
-
-def crash():
-    lose_log()
-    os._exit(0)
-
-
-def wait_for(condition):
-    deadline_s = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.01)
+    """Log nothing more, as if the node had taken the end of the log with it."""
+    tracker.spool.add = lambda change: None
 
 
 begin_segment()
 exec(CODE)
 interceptor.end_segment()
-log.close()
+tracker.uninstall()

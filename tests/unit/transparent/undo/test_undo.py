@@ -1,99 +1,23 @@
 """A resume undoes what the undo log holds after its checkpoint, keeps all data, and leaves others' changes alone."""
 
-import errno
-import os
+import contextlib
 import shutil
-import subprocess
-import sys
+import sqlite3
 import tempfile
-import time
 from pathlib import Path
 
 import pytest
-from keepstep.transparent.checkpointing.script_files import assign_changes
-from keepstep.transparent.journal.logged_changes import ChangeReader, CheckpointPosition
-from keepstep.transparent.journal.postponed import PostponedFiles
-from keepstep.transparent.journal.set_aside import SetAside
-from keepstep.transparent.journal.undo import FileUndo
-from keepstep.transparent.journal.undo_log import JobPlace
 
-from keepstep.checkpoint import layout, signing
-from keepstep.transparent.journal import logged_changes, set_aside, storage, undo_log
+from keepstep.transparent.sandbox.history import host_identity
 from keepstep.transparent.sandbox.originals import posix
+from keepstep.transparent.undo import set_aside, storage
+from keepstep.transparent.undo.postponed import PostponedFiles
+from keepstep.transparent.undo.spool import MAX_COPY_BYTES
+from keepstep.transparent.undo.together import assign_changes
+from tests.unit.transparent.undo.logged_job import LoggedJob
 
-WORKER = Path(__file__).with_name("logged_worker.py")
-ROOT = Path(__file__).resolve().parents[4]
-HOUR_S = 3600
-
-
-def contents(folder):
-    return {str(path.relative_to(folder)): path.read_text() for path in folder.rglob("*") if path.is_file()}
-
-
-class Job:
-    """Its checkpoint is that of step 1, so a worker's first `commit()` is the moment to which files return."""
-
-    def __init__(self, folder):
-        self.work = folder / "work"
-        self.checkpoints = folder / "checkpoints"
-        self.saved_ns = time.time_ns()
-        self.warnings = []
-
-    def create(self):
-        self.work.mkdir(exist_ok=True)
-        self.checkpoints.mkdir()
-        signing.create_key(self.checkpoints)
-        return self
-
-    @property
-    def aside(self):
-        return SetAside(JobPlace(str(self.work), str(self.checkpoints)), "resume")
-
-    def run(self, code, attempt="a-g0", rank=0, step=0):
-        command = [sys.executable, WORKER, self.checkpoints, attempt, str(rank), str(step), code]
-        environment = os.environ | {"PYTHONPATH": str(ROOT)}
-        done = subprocess.run(
-            command, cwd=self.work, env=environment, capture_output=True, text=True, timeout=60
-        )
-        assert done.returncode == 0, done.stderr
-        return done.stdout
-
-    def read(self, rank, step=1, host="node", limit=1000):
-        return ChangeReader(
-            self.aside.place,
-            CheckpointPosition("a-g0", step, self.saved_ns),
-            signing.signing_key(self.checkpoints),
-            rank=rank,
-            host=host,
-            undone=logged_changes.undone_steps(str(self.checkpoints)),
-            runs_ended_ns={},
-            limit=limit,
-        ).read()
-
-    def undo(self, step=1):
-        found = [self.read(rank, step) for rank in range(2)]
-        self.warnings = found[0].warnings
-        undo = FileUndo(assign_changes(found, storage.MountTable())[0], self.aside)
-        undo.run()
-        logged_changes.mark_undone(str(self.checkpoints), found[0].attempts | found[1].attempts)
-        return undo.result
-
-    def files(self):
-        return contents(self.work)
-
-    def kept(self):
-        return contents(self.checkpoints / "set-aside/resume")
-
-
-@pytest.fixture
-def job(tmp_path):
-    return Job(tmp_path).create()
-
-
-def make_later(path):
-    os.utime(path, (time.time() + HOUR_S,) * 2)
-
-
+LARGE = "1" * (MAX_COPY_BYTES + 1)
+WRITE_LARGE = f'write("last", "1" * {len(LARGE)}); commit()'
 ROTATION = """
 write("log.1", "0"); write("log", "1"); commit()
 write("log", "2"); os.rename("log.1", "log.2"); os.rename("log", "log.1"); write("log", "3")
@@ -112,7 +36,11 @@ CASES = {
         {"a": "1"},
         {"a.tail": "2"},
     ),
-    "rewound": ('f = open("a", "w"); f.write("11"); commit(); f.seek(0); f.write("2")', {"a": "21"}, {}),
+    "rewound": (
+        'f = open("a", "w"); f.write("11"); commit(); f.seek(0); f.write("2")',
+        {"a": "11"},
+        {"a": "21"},
+    ),
     "log": ('l = logger("a"); l.error("1"); commit(); l.error("2")', {"a": "1\n"}, {"a.tail": "2\n"}),
     "late log": (
         'write("a", "1"); commit(); logger("a", delay=True).error("2")',
@@ -135,16 +63,105 @@ CASES = {
         {"tmp/a": "1"},
         {"b/c": "2"},
     ),
-    "overwritten": ('write("last", "1"); commit(); write("last", "2", "w")', {"last": "2"}, {}),
+    "overwritten": ('write("last", "1"); commit(); write("last", "2", "w")', {"last": "1"}, {"last": "2"}),
+    "overwritten twice": (
+        'write("last", "1"); commit(); write("last", "2", "w"); commit(); write("last", "3", "w")',
+        {"last": "1"},
+        {"last": "3"},
+    ),
+    "appended to and overwritten": (
+        'write("a", "1"); commit(); write("a", "2"); write("a", "3", "w")',
+        {"a": "1"},
+        {"a": "3", "a.tail": "2"},
+    ),
     "replaced": (
         'write("last", "1"); commit(); write("tmp", "2", "w"); os.replace("tmp", "last")',
+        {"last": "1"},
         {"last": "2"},
-        {},
     ),
     "previous": (
         'write("old", "0"); write("last", "1"); commit(); os.replace("last", "old"); write("last", "2", "w")',
-        {"old": "1", "last": "2"},
+        {"old": "0", "last": "1"},
+        {"last": "2"},
+    ),
+    "swapped": (
+        'write("a", "1"); write("b", "2"); commit(); os.rename("a", "c"); os.rename("b", "a"); os.rename("c", "b")',
+        {"a": "1", "b": "2"},
         {},
+    ),
+    "removed": ('write("a", "1"); commit(); os.remove("a")', {"a": "1"}, {}),
+    "removed tree": (
+        'os.makedirs("a/b"); write("a/b/c", "1"); write("a/d", "2"); commit(); shutil.rmtree("a")',
+        {"a/b/c": "1", "a/d": "2"},
+        {},
+    ),
+    "link": (
+        'write("1", "1"); os.symlink("1", "last"); commit(); write("2", "2"); os.remove("last"); os.symlink("2", "last")',
+        {"1": "1", "last": "1"},
+        {"2": "2", "last": "2"},
+    ),
+    "truncated": ('write("a", "12"); commit(); os.truncate("a", 1)', {"a": "12"}, {"a": "1"}),
+    "large overwritten": (f'{WRITE_LARGE}; write("last", "2", "w")', {"last": LARGE}, {"last": "2"}),
+    "large replaced": (
+        f'{WRITE_LARGE}; write("tmp", "2", "w"); os.replace("tmp", "last")',
+        {"last": LARGE},
+        {"last": "2"},
+    ),
+    "large removed": (f'{WRITE_LARGE}; os.remove("last")', {"last": LARGE}, {}),
+    "rotating log": (
+        'l = logger("a", maxBytes=3, backupCount=1); l.error("1"); commit(); l.error("2"); l.error("3")',
+        {"a": "1\n"},
+        {"a": "3\n", "a.1": "2\n"},
+    ),
+    "thread": ('write("a", "1"); commit(); in_thread(write, "a", "2")', {"a": "1"}, {"a.tail": "2"}),
+    "thread that outlasts its step": (
+        'rows = queue.SimpleQueue(); save = threading.Thread(target=lambda: write("a", rows.get(), "w"))\n'
+        'save.start(); commit(); rows.put("1"); save.join()',
+        {"a": "1"},
+        {},
+    ),
+    "descriptor": (
+        'd = os.open("a", os.O_WRONLY | os.O_APPEND | os.O_CREAT); os.write(d, b"1"); commit(); os.write(d, b"2")',
+        {"a": "1"},
+        {"a.tail": "2"},
+    ),
+    "buffered handler": (
+        'l = logging.Logger(""); l.addHandler(logging.handlers.MemoryHandler(9, target=logging.FileHandler("a")))\n'
+        'l.warning("1"); commit(); l.warning("2")',
+        {"a": "1\n"},
+        {"a.tail": "2\n"},
+    ),
+    "forked process": (
+        'write("a", "1"); commit()\nif not os.fork(): write("a", "2"); os._exit(0)\nos.wait()',
+        {"a": "1"},
+        {"a.tail": "2"},
+    ),
+    "shell": (
+        'write("a", "1"); commit(); write("a", "2"); os.system("printf 3 >> a"); write("a", "4")',
+        {"a": "1"},
+        {"a.tail": "234"},
+    ),
+    "program with buffered output": (
+        'write("a", "1"); commit(); subprocess.run(["bash", "-c", "echo 2 >> a; seq 3 4 >> a; echo 5 | tee -a a"])',
+        {"a": "1"},
+        {"a.tail": "2\n3\n4\n5\n"},
+    ),
+    "program that gets a file": (
+        'f = open("a", "w"); f.write("1"); commit(); subprocess.run(["echo", "2"], stdout=f)',
+        {"a": "1"},
+        {"a.tail": "2\n"},
+    ),
+    "programs that move files": (
+        'write("a", "1"); write("b", "2"); write("c", "3"); commit()\n'
+        'os.system("mv a b; rm c; mkdir d; cp b d/e; printf 4 > a")',
+        {"a": "1", "b": "2", "c": "3"},
+        {"a": "4", "d/e": "1"},
+    ),
+    "program that edits": ('write("a", "1"); commit(); os.system("sed -i s/1/2/ a")', {"a": "1"}, {"a": "2"}),
+    "program that overwrites a large file": (
+        f'{WRITE_LARGE}; os.system("printf 2 > last")',
+        {"last": LARGE},
+        {"last": "2"},
     ),
     "rotated": (ROTATION, {"log.1": "0", "log": "1"}, {"log": "3", "log.1.tail": "2", "save/weights": "4"}),
     "failed removal": (
@@ -153,21 +170,21 @@ CASES = {
         {"a/b": "1"},
     ),
     "signal handler at a commit point": (
-        'f = open("a", "a"); commit(); writer = interceptor.writer; interceptor.end_segment()\n'
-        'with interceptor.interrupted(writer): f.write("1"); write("b", "2")\n'
-        'assert "write" not in vars(f.buffer.raw)',
+        'f = open("a", "a"); commit(); interceptor.end_segment(); f.write("1"); write("b", "2")',
         {"a": ""},
         {"a.tail": "1", "b": "2"},
     ),
-    "signal handler in a call": (
-        'commit()\nwith interception.bypassed(), interceptor.interrupted(interceptor.writer): write("a", "1")',
-        {},
+    "signal handler in a call": ('commit()\nwith interception.bypassed(): write("a", "1")', {}, {"a": "1"}),
+    "first use of tempfile": ('import tempfile; commit(); tempfile.gettempdir(); write("a", "1")', {}, {"a": "1"}),
+    "frozen clock": (
+        'import time; time.time_ns = lambda: 5; write("a", "1"); commit(); write("a", "2", "w"); os.rename("a", "b")',
         {"a": "1"},
+        {"b": "2"},
     ),
-    "end of the log lost": (
-        'write("a", "1"); commit(); write("a", "2"); lose_log(); write("a", "3"); os._exit(0)',
+    "file from the future": (
+        'write("a", "1"); commit(); write("a", "2"); write("b", "3"); os.utime("a", (4e9, 4e9)); os.utime("b", (4e9, 4e9))',
         {"a": "1"},
-        {"a.tail": "23"},
+        {"a.tail": "2", "b": "3"},
     ),
 }
 
@@ -178,6 +195,47 @@ def test_files_return_to_the_checkpoint(job, name):
     job.run(code)
     result = job.undo()
     assert (job.files(), job.kept(), result.left, job.warnings) == (files, kept, {}, [])
+
+
+def test_rows_beyond_the_end_of_a_lost_nodes_log_are_cut(job):
+    job.run('write("a", "1"); commit(); write("a", "2"); lose_log(); write("a", "3")')
+    [log] = job.logs()
+    log.write_text("".join(log.read_text().splitlines(keepends=True)[:-1]))
+    job.undo()
+    assert (job.files(), job.kept()) == ({"a": "1"}, {"a.tail": "23"})
+
+
+def test_rows_of_a_database_are_taken_out(job):
+    job.run(
+        'd = sqlite3.connect("a.db", isolation_level=None); d.execute("create table rows(step)")\n'
+        'd.execute("insert into rows values (1)"); commit(); d.execute("update rows set step = 5")\n'
+        'commit(); d.execute("insert into rows values (2)")'
+    )
+    assert not job.undo().left
+    with contextlib.closing(sqlite3.connect(job.work / "a.db")) as database:
+        assert database.execute("select * from rows").fetchall() == [(1,)]
+
+
+@pytest.mark.parametrize(
+    "damage", [Path.unlink, lambda path: path.write_text("7")], ids=["removed", "changed"]
+)
+def test_file_whose_version_is_gone_stays_and_is_named(job, damage):
+    job.run(CASES["overwritten"][0])
+    [version] = job.checkpoints.glob("undo-log/versions/*")
+    damage(version)
+    assert job.undo().gone == [str(job.work / "last")] and job.files() == {"last": "2"}
+
+
+def test_large_version_is_not_copied(job):
+    (job.work / "last").write_text(LARGE)
+    inode = (job.work / "last").stat().st_ino
+    job.run('commit(); write("last", "2", "w")')
+    assert [path.stat().st_ino for path in job.checkpoints.glob("undo-log/versions/*")] == [inode]
+
+
+def test_program_without_the_hooks_runs_as_it_is(job):
+    job.run('commit(); os.system("printf 1$LD_PRELOAD > a")', KEEPSTEP_SANDBOX="redirect")
+    assert job.files() == {"a": "1"}
 
 
 def test_rows_of_several_ranks_are_cut_at_the_first(job):
@@ -191,6 +249,7 @@ def test_rows_of_several_ranks_are_cut_at_the_first(job):
 def test_each_resume_undoes_only_what_no_earlier_one_has(job):
     job.run('write("a", "1"); commit(); write("a", "2"); commit(); write("a", "3"); os.mkdir("b")')
     job.undo(step=2)
+    job.resume_as("b-g0", 2)
     job.run('write("a", "three")', attempt="b-g0", step=2)
     (job.work / "b").write_text("the user's")
     job.undo(step=2)
@@ -201,7 +260,6 @@ def test_each_resume_undoes_only_what_no_earlier_one_has(job):
 
 def test_earlier_attempt_with_higher_steps_is_not_undone(job):
     job.run('write("a", "1")', attempt="z-g0", step=50)
-    job.saved_ns = time.time_ns()
     job.run('commit(); write("a", "2")')
     job.undo()
     assert job.files() == {"a": "1"}
@@ -220,47 +278,40 @@ def test_undo_that_was_interrupted_is_completed(job, monkeypatch, renames):
     assert (job.files(), job.kept()) == CASES["rotated"][1:]
 
 
-@pytest.mark.parametrize(
-    "change",
-    [
-        lambda path: path.write_text("first\nsecond\nnote\n"),
-        lambda path: path.write_text("1st\nsecond\n"),
-        lambda path: path.write_text("x"),
-        lambda path: (path.write_text("FIRST\nsecond\n"), make_later(path)),
-    ],
-    ids=["appended", "shifted", "shortened", "edited"],
-)
-def test_file_that_another_program_has_changed_is_left(job, change):
+@pytest.mark.parametrize("text", ["1st\nsecond\n", "x"], ids=["shifted", "shortened"])
+def test_file_that_another_program_has_changed_is_left(job, text):
     job.run(r'write("a", "first\n"); commit(); write("a", "second\n")')
-    change(job.work / "a")
-    changed = job.files()
-    assert list(job.undo().left) == [str(job.work / "a")] and job.files() == changed
+    (job.work / "a").write_text(text)
+    assert list(job.undo().left) == [str(job.work / "a")] and job.files() == {"a": text}
 
 
 @pytest.mark.parametrize(
-    "code",
-    [
-        'write("a", "2"); os.system("printf x >> a"); write("a", "3"); crash()',
-        'os.write(os.open("a", os.O_WRONLY | os.O_APPEND), b"2x3")',
-    ],
+    ("text", "expected"),
+    [("first\nsecond\nnote\n", "first\nnote\n"), ("FIRST\nsecond\n", "FIRST\n")],
+    ids=["appended", "edited"],
 )
-def test_file_with_appends_that_the_log_lacks_is_left(job, code):
-    job.run(f'write("a", "1"); commit(); {code}')
-    assert list(job.undo().left) == [str(job.work / "a")] and job.files() == {"a": "12x3"}
+def test_another_programs_changes_stay_when_the_rows_go(job, text, expected):
+    job.run(r'write("a", "first\n"); commit(); write("a", "second\n")')
+    (job.work / "a").write_text(text)
+    assert not job.undo().left and (job.files(), job.kept()) == ({"a": expected}, {"a.tail": "second\n"})
 
 
-def test_new_directory_with_a_later_file_is_left(job):
+def test_another_programs_rows_among_the_scripts_stay(job):
+    job.run("""write("a", "1"); commit(); write("a", "2"); unseen('write("a", "x")'); write("a", "3")""")
+    assert not job.undo().left and (job.files(), job.kept()) == ({"a": "1x"}, {"a.tail": "23"})
+
+
+def test_new_directory_is_kept_with_what_others_have_put_there(job):
     job.run('commit(); os.mkdir("save"); write("save/weights", "1")')
     (job.work / "save/score").write_text("2")
-    make_later(job.work / "save/score")
-    assert "save/score" in job.undo().left[str(job.work / "save")] and len(job.files()) == 2
+    job.undo()
+    assert (job.files(), job.kept()) == ({}, {"save/weights": "1", "save/score": "2"})
 
 
 def test_directory_that_other_programs_use_too_loses_only_the_scripts_files(job):
-    job.run(
-        'commit(); os.makedirs("all/step-2", exist_ok=True); write("all/mine", "1")\n'
-        'os.system("printf 2 > all/theirs; printf 3 > all/step-2/shard")'
-    )
+    job.run('commit(); os.makedirs("all/step-2", exist_ok=True); write("all/mine", "1")')
+    (job.work / "all/theirs").write_text("2")
+    (job.work / "all/step-2/shard").write_text("3")
     assert "all/theirs" in job.undo().left[str(job.work / "all")]
     assert (job.files(), job.kept()) == ({"all/theirs": "2"}, {"all/mine": "1", "all/step-2/shard": "3"})
 
@@ -273,7 +324,7 @@ def test_rows_stay_if_they_cannot_be_kept(job):
 
 def test_file_on_another_file_system_is_set_aside_there(tmp_path):
     with tempfile.TemporaryDirectory(dir="/dev/shm") as other:
-        job = Job(tmp_path)
+        job = LoggedJob(tmp_path)
         job.checkpoints = Path(other, "checkpoints")
         job.create().run('os.mkdir("out"); commit(); write("out/a", "1")')
         job.undo()
@@ -290,9 +341,9 @@ def test_copy_of_the_checkpoints_leaves_the_original_files(job, tmp_path):
 @pytest.mark.parametrize("transfer", [shutil.copytree, shutil.move])
 def test_job_in_another_directory_undoes_its_own_files(tmp_path, transfer):
     (tmp_path / "old").mkdir()
-    old = Job(tmp_path / "old").create()
+    old = LoggedJob(tmp_path / "old").create()
     old.run('write("a", "1"); commit(); write("a", "2"); write("b", "3")')
-    new = Job(Path(transfer(tmp_path / "old", tmp_path / "new")))
+    new = LoggedJob(Path(transfer(tmp_path / "old", tmp_path / "new")))
     new.undo()
     assert new.files() == {"a": "1"}
     assert old.files() == ({"a": "12", "b": "3"} if transfer is shutil.copytree else {})
@@ -301,7 +352,7 @@ def test_job_in_another_directory_undoes_its_own_files(tmp_path, transfer):
 def test_files_on_a_nodes_disk_are_undone_by_its_lowest_rank(job, monkeypatch):
     job.run('commit(); write("a", "1")', rank=2)
     mounts = storage.MountTable()
-    for hosts, rank in (("abb", 1), (["a", "a", "b"], 2), (["a", undo_log.host_identity(), "c"], 1)):
+    for hosts, rank in (("abb", 1), (["a", "a", "b"], 2), (["a", host_identity(), "c"], 1)):
         found = [job.read(rank, host=host) for rank, host in enumerate(hosts)]
         monkeypatch.setattr(mounts, "is_shared", lambda path: False)
         assert [bool(work.changes) for work in assign_changes(found, mounts)].index(True) == rank
@@ -312,7 +363,7 @@ def test_files_on_a_nodes_disk_are_undone_by_its_lowest_rank(job, monkeypatch):
 def test_forged_line_moves_no_file(job):
     (job.work / "b").write_text("the user's")
     job.run('commit(); write("a", "1")')
-    [log] = job.checkpoints.glob("undo-log/rank-0/*")
+    [log] = job.logs()
     log.write_text(log.read_text().replace("work/a", "work/b"))
     job.undo()
     assert job.files()["b"] == "the user's" and "is damaged" in job.warnings[0]
@@ -324,89 +375,11 @@ def test_limit_of_changes_is_reported(job):
     assert len(found.changes) == 2 and "over 2 file operations" in found.warnings[0]
 
 
-def test_rotation_inside_a_log_handler_is_reported(job):
-    job.run('l = logger("a", maxBytes=3, backupCount=1); l.error("1"); commit(); l.error("2")')
-    job.undo()
-    assert "a was rotated" in job.warnings[0]
-
-
-def test_script_goes_on_while_the_log_hangs(job):
-    code = """
-import threading
-undo_log.MAX_QUEUED, is_back, append = 3, threading.Event(), log._append
-log._append = lambda changes: is_back.wait() and append(changes)
-commit()
-for _ in range(20): write("a", "1")
-is_back.set()
-"""
-    job.run(code)
-    job.undo()
-    assert "too slow" in job.warnings[0]
-
-
-def test_slow_flush_keeps_no_change_from_the_log(job):
-    code = """
-import pathlib, threading
-is_flushing = threading.Event()
-os.fsync = lambda descriptor: (is_flushing.set(), time.sleep(600))
-write("a", "1"); commit(); is_flushing.wait()
-write("a", "2"); write("b", "3")
-wait_for(lambda: any('/b"' in path.read_text() for path in pathlib.Path(log._directory).iterdir()))
-os._exit(0)
-"""
-    job.run(code)
-    job.undo()
-    assert job.files() == {"a": "1"}
-
-
-def test_failed_flush_is_reported(job):
-    code = f"""
-def fail(descriptor): raise OSError({errno.EIO}, "Input/output error")
-os.fsync = fail
-commit(); write("a", "1"); wait_for(lambda: log._has_warned)
-write("a", "2")
-"""
-    assert "a resume may repeat rows" in job.run(code)
-    job.undo()
-    assert "Input/output error" in job.warnings[0]
-
-
-def test_changes_that_could_not_be_logged_are_reported(job):
-    code = f"""
-def fail(changes): raise OSError({errno.ENOSPC}, "No space left")
-commit(); append, log._append = log._append, fail
-write("a", "1"); wait_for(lambda: log._has_warned)
-log._append = append
-write("b", "2")
-"""
-    assert "a resume may repeat rows" in job.run(code)
-    job.undo()
-    assert "No space left" in job.warnings[0]
-
-
-def test_rank_that_changes_no_file_has_no_log(job):
-    job.run("commit(); log.note(undo_log.LoggedEffect.FINISHED)")
-    assert not (job.checkpoints / "undo-log").exists()
-
-
-def test_only_logs_before_the_oldest_checkpoint_are_deleted(job):
-    for attempt, age_h in (("a-g0", 9), ("b-g0", 5)):
-        job.run('commit(); write("a", "1")', attempt=attempt)
-        [log] = job.checkpoints.glob(f"undo-log/rank-0/{attempt}.*")
-        os.utime(log, (time.time() - age_h * HOUR_S,) * 2)
-    layout.create(checkpoint := job.checkpoints / "step-1-b-g0")
-    os.utime(next(checkpoint.iterdir()), (time.time() - 6 * HOUR_S,) * 2)
-    job.run('write("a", "1")', attempt="c-g0")
-    names = sorted(path.name.partition(".")[0] for path in job.checkpoints.glob("undo-log/rank-0/*"))
-    assert names == ["b-g0", "c-g0", "pruned"] and not job.read(0).warnings
-    job.saved_ns -= 10 * HOUR_S * 10**9
-    assert "does not reach back" in job.read(0).warnings[0]
-
-
-class TestSaveThatHasReplacedAnOlderOne:
+class TestSaveWhosePredecessorIsGone:
     @pytest.fixture
     def postponed(self, job):
         job.run('write("save-1", "1"); commit(); commit(); write("save-2", "2", "x"); os.remove("save-1")')
+        shutil.rmtree(job.checkpoints / "undo-log/versions")
         return PostponedFiles(job.undo().postponed, job.aside, print)
 
     def test_stays_until_its_step(self, job, postponed):
@@ -430,7 +403,7 @@ class TestSaveThatHasReplacedAnOlderOne:
 
 
 def test_results_of_a_finished_script_stay_until_its_last_step(job):
-    job.run('commit(); commit(); write("model", "1", "w"); log.note(undo_log.LoggedEffect.FINISHED)')
+    job.run('commit(); commit(); write("model", "1", "w"); tracker.add(step, LoggedEffect.FINISHED)')
     assert [file.step for file in job.undo().postponed] == [2] and job.files() == {"model": "1"}
 
 
