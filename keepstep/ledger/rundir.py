@@ -6,8 +6,8 @@ ends), logs/, reports/, evidence/.
 
 from __future__ import annotations
 
-import json
 import errno
+import json
 import os
 import pwd
 import secrets

@@ -105,6 +105,7 @@ NOT_DRILLED_HERE = {
     "writes_results.py": "saves like own_files.py, for resumes",
     "run_names.py": "drilled in test_run_names.py",
     "late_run_ids.py": "drilled in test_run_names.py",
+    "reloads_weights.py": "reads its own saves, for resumes",
     "scoreboard.py": "a module",
     "services.py": "drilled in test_services.py",
     "setup_output.py": "writes a setup's files, for resumes",

@@ -48,7 +48,7 @@ def test_stop_leaves_each_row_once_and_keeps_what_the_script_wrote_at_its_end(tm
         kept["buffered.csv.tail"] == stopped["buffered.csv"] and kept["final/step"] == stopped["final/step"]
     )
     assert f"set aside in {job.checkpoints}/set-aside/" in second.console, second.describe()
-    assert "keeps what the script wrote" not in second.console, second.describe()
+    assert "is not as it was" not in second.console, second.describe()
 
 
 def test_files_survive_a_recovery_and_two_power_cuts_after_one_checkpoint(tmp_path):
@@ -57,8 +57,8 @@ def test_files_survive_a_recovery_and_two_power_cuts_after_one_checkpoint(tmp_pa
     first = run_protected(tmp_path / "first", job, [wait, Kill(16, at="written", ranks=(0,)), cut])
     assert "saves/step-20/rank-1" in first.files(), first.describe()
     second = run_protected(tmp_path / "second", job, [Stop(15)], after=first)
-    # The earlier run has removed the script's other saves.
-    assert "saves/step-20/rank-1" in second.files(), second.describe()
+    saves = {name for name in second.files() if name.startswith("saves/")}
+    assert saves == {"saves/step-12/rank-0", "saves/step-12/rank-1"}, second.describe()
     third = run_protected(tmp_path / "third", job, [Kill(15, at="written", ranks=(0,))], after=first)
     assert "resumed at step 13" in second.console and "resumed at step 13" in third.console
     assert_continues(run_baseline(tmp_path / "baseline", job), first, second, third)
@@ -82,19 +82,35 @@ def test_rollback_leaves_each_row_once(tmp_path):
     assert_continues(run_baseline(tmp_path / "baseline", job), outcome)
 
 
-def test_files_that_another_program_has_changed_are_named_and_keep_their_rows(tmp_path):
+def test_script_reads_the_version_that_its_checkpoint_saw(tmp_path):
+    job = job_in(tmp_path, script="reloads_weights.py", spares=1)
+    first = run_protected(tmp_path / "first", job, power_cut(13, at=22))
+    second = run_protected(tmp_path / "second", job, after=first)
+    assert "restored the files of step 13: good.pt" in second.console, second.describe()
+    assert_continues(run_baseline(tmp_path / "baseline", job), first, second)
+
+
+def test_resume_fails_once_the_script_reads_a_file_whose_version_is_gone(tmp_path):
+    job = job_in(tmp_path, script="reloads_weights.py", spares=1)
+    first = run_protected(tmp_path / "first", job, power_cut(13, at=22))
+    shutil.rmtree(job.checkpoints / "undo-log/versions")
+    second = run_protected(tmp_path / "second", job, after=first)
+    assert second.exit_code == 71, second.describe()
+    assert "good.pt, which the resume could not return" in second.console, second.describe()
+
+
+def test_rows_that_another_program_has_appended_stay(tmp_path):
     job = job_in(tmp_path, options=())
     first = run_protected(tmp_path / "first", job, [Stop(5, number=signal.SIGTERM)])
     names = ("shared.csv", "written-1.csv")
     for name in names:
         with open(first.outputs / name, "a") as file:
             file.write("a note\n")
-    edited = first.files()
     second = run_protected(tmp_path / "second", job, after=first)
     assert second.exit_code == 0, second.describe()
-    for name in names:
-        assert f"{name} keeps what the script wrote after step" in second.console, second.describe()
-        assert second.files()[name].startswith(edited[name])
+    rows = second.files()["shared.csv"].splitlines()
+    assert len(rows) == len(set(rows)) == 61 and b"a note" in rows
+    assert b"a note" in second.files()["written-1.csv"]
     assert second.files()["written-0.csv"].count(b"\n") == 30
 
 

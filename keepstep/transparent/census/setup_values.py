@@ -17,7 +17,6 @@ import pathlib
 import re
 import socket
 import sys
-import tempfile
 import time
 import uuid
 from collections import deque

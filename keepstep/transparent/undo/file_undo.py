@@ -372,7 +372,7 @@ def _find_writes(path: str, size_bytes: int, writes: list[PastChange]) -> tuple[
             place = ByteRange(write.start, size_bytes if write.is_open_ended else min(write.end, size_bytes))
             # An edit of the earlier rows would have moved these, and another node may have another file of this name.
             head = os.pread(file.fileno(), write.head[0], write.start) if write.head else b""
-            if write.head and len(head) == write.head[0] and undo_log.head_of(head) != tuple(write.head):
+            if head and undo_log.head_of(head) != tuple(write.head):
                 missed.append(place)
             elif write.end - write.start > write.size_bytes and not write.is_open_ended:
                 loose.append(write)

@@ -67,6 +67,7 @@ class ScriptFiles:
         tracker.begin(header)
         assert tracker.patches is not None
         ProgramRecorder(tracker, tracker.patches)
+        stop_signal.handler_context = tracker.suspended.lifted
         stop_signal.uninterruptible = open_files.WRITING_CODE
         state = state or UndoState(header.attempt, self._place)
         self.postponed = PostponedFiles(

@@ -55,6 +55,15 @@ class Suspension(ThreadLocal):
     def __exit__(self, *error: object) -> None:
         self.depth -= 1
 
+    @contextlib.contextmanager
+    def lifted(self) -> Iterator[None]:
+        """Return the context of a signal handler, which is the script's code wherever it runs."""
+        depth, self.depth = self.depth, 0
+        try:
+            yield
+        finally:
+            self.depth = depth
+
 
 class ChangeTracker:
     """The patches of this process. They take no lock, and never make a call fail.
@@ -469,9 +478,7 @@ class ChangeTracker:
             self.divert(descriptor, bytes(view))
             return len(view)
         if not is_appending:
-            return (
-                write() if (step, path) in self._new else self._continue(step, path, descriptor, view, write)
-            )
+            return self._continue(step, path, descriptor, view, write)
         return self.on_append(
             descriptor, view, functools.partial(self._append, step, path, descriptor, view, write)
         )
@@ -498,12 +505,14 @@ class ChangeTracker:
             start = os.lseek(descriptor, 0, os.SEEK_CUR)
         except OSError:
             return write()
-        # NFS sends a file's data before it tells its size, so that is only asked in doubt.
-        if start < self._ends.get(descriptor, 0) and start < os.fstat(descriptor).st_size:
-            self._before_truncation(descriptor)
-            return write()
-        self._add_write(step, LoggedEffect.WRITE, path, start, view)
-        self._ends[descriptor] = start + len(view)
+        known_end = self._ends.get(descriptor, 0)
+        if (step, path) not in self._new:
+            # NFS sends a file's data before it tells its size, so that is only asked in doubt.
+            if start < known_end and start < os.fstat(descriptor).st_size:
+                self._before_truncation(descriptor)
+            else:
+                self._add_write(step, LoggedEffect.WRITE, path, start, view)
+        self._ends[descriptor] = max(known_end, start + len(view))
         return write()
 
     def _add_write(self, step: int, kind: LoggedEffect, path: str, start: int, view: memoryview) -> int:

@@ -7,6 +7,7 @@ may exit, or set a flag that a transparent-mode snapshot would carry into the ne
 from __future__ import annotations
 
 import _thread
+import contextlib
 import ctypes
 import os
 import queue
@@ -29,6 +30,8 @@ STOPPING_S = 300.0  # a script that trains for longer after its handler has run 
 _DEFAULT_HANDLERS = (signal.SIG_DFL, signal.default_int_handler)
 _native: Any = sys.modules["_signal"]  # `signal` looks its functions up there at each call
 
+#: Returns the context in which the script's handler runs. That is often inside `optimizer.step()`, after the save.
+handler_context: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
 #: The script's handler does not run inside these functions, which stand for calls that no handler could interrupt.
 uninterruptible: frozenset[CodeType] = frozenset()
 
@@ -80,7 +83,8 @@ class _Deferral:
             else:
                 self.handled_s.setdefault(number, clock.running_s())
                 self.released.discard(number)
-            handler(number, frame)
+            with handler_context():
+                handler(number, frame)
         else:
             _exit_by(number)
 

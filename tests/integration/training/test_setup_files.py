@@ -101,7 +101,4 @@ def test_resume_keeps_existing_files_and_gives_all_ranks_the_missing_ones(expect
     second = run_job(tmp_path / "second", words, ranks=2, options=options)
 
     assert second.status == 0 and "loading step" in second.output, second.output
-    found = files(tmp_path)
-    rows = list(dict.fromkeys(str(found["metrics.csv"]).split()))
-    assert rows == str(expected["metrics.csv"]).split() and str(found["metrics.csv"]).count("step") == 1
-    assert found | {"metrics.csv": ""} == expected | {"metrics.csv": ""}
+    assert files(tmp_path) == expected

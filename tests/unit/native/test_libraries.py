@@ -6,11 +6,11 @@ import sys
 
 import pytest
 
+from keepstep.checkpoint import undo_log
 from keepstep.native.libraries import BUILD_COMMAND, EXTENSION, HOOKS
 from keepstep.system.mounts import MAX_LINKS
 from keepstep.transparent.sandbox import kernel, paths, shadow
 from keepstep.transparent.sandbox.libc.hooks import STATE_OFFSET
-from keepstep.checkpoint import undo_log
 from keepstep.transparent.undo import programs, spool
 from tests.support.needs import skip_or_fail
 

@@ -49,7 +49,9 @@ class Script:
         self.calls = calls
         self.loaded_results = []
         self.restores = []
-        self.heap = SimpleNamespace(obstacles=lambda image: [], adopt_roots_of=lambda image: None, show_used_ids=lambda pages: None)
+        self.heap = SimpleNamespace(
+            obstacles=lambda image: [], adopt_roots_of=lambda image: None, show_used_ids=lambda pages: None
+        )
         self.collectives = SimpleNamespace(await_tasks=bytes, load_results=self.loaded_results.append)
         self.tensors = SimpleNamespace(
             after_update=lambda optimizer: calls("record update"),

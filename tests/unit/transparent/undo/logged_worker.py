@@ -15,7 +15,6 @@ import threading
 
 from keepstep.checkpoint.undo_log import LoggedEffect, LogHeader
 from keepstep.patching.patches import Patches
-from keepstep.transparent.integrations.sqlite import watch_connections
 from keepstep.transparent.journal import interception
 from keepstep.transparent.journal.operations import JournalWriter
 from keepstep.transparent.sandbox.history import host_identity
@@ -26,7 +25,10 @@ CHECKPOINTS, ATTEMPT, RANK, WORKER, STEP, CODE = sys.argv[1:]
 step = int(STEP)
 header = LogHeader(host_identity(), os.getcwd(), CHECKPOINTS, ATTEMPT, int(RANK), int(WORKER), 0, step)
 interceptor = interception.install()
-watch_connections(Patches())
+if "sqlite3" in CODE:  # the import is slow
+    from keepstep.transparent.integrations.sqlite import watch_connections
+
+    watch_connections(Patches())
 tracker.current_step = lambda: step
 tracker.spool.begin(header)
 tracker.begin(header)

@@ -56,7 +56,7 @@ CASES = {
     "staged earlier": (
         'os.mkdir("tmp"); write("tmp/a", "1"); commit(); write("tmp/a", "2"); os.rename("tmp", "b")',
         {"tmp/a": "1"},
-        {"b/a.tail": "2"},
+        {"tmp/a.tail": "2"},
     ),
     "filled earlier": (
         'os.mkdir("tmp"); write("tmp/a", "1"); commit(); write("tmp/c", "2", "x"); os.rename("tmp", "b")',
@@ -163,7 +163,7 @@ CASES = {
         {"last": LARGE},
         {"last": "2"},
     ),
-    "rotated": (ROTATION, {"log.1": "0", "log": "1"}, {"log": "3", "log.1.tail": "2", "save/weights": "4"}),
+    "rotated": (ROTATION, {"log.1": "0", "log": "1"}, {"log": "3", "log.tail": "2", "save/weights": "4"}),
     "failed removal": (
         'commit(); os.mkdir("a"); write("a/b", "1")\ntry: os.rmdir("a")\nexcept OSError: pass',
         {},
@@ -174,8 +174,16 @@ CASES = {
         {"a": ""},
         {"a.tail": "1", "b": "2"},
     ),
-    "signal handler in a call": ('commit()\nwith interception.bypassed(): write("a", "1")', {}, {"a": "1"}),
-    "first use of tempfile": ('import tempfile; commit(); tempfile.gettempdir(); write("a", "1")', {}, {"a": "1"}),
+    "signal handler in a call": (
+        'commit()\nwith interception.bypassed(), tracker.suspended.lifted(): write("a", "1")',
+        {},
+        {"a": "1"},
+    ),
+    "first use of tempfile": (
+        'import tempfile; commit(); tempfile.gettempdir(); write("a", "1")',
+        {},
+        {"a": "1"},
+    ),
     "frozen clock": (
         'import time; time.time_ns = lambda: 5; write("a", "1"); commit(); write("a", "2", "w"); os.rename("a", "b")',
         {"a": "1"},
