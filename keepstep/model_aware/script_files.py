@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 from torch.utils.data import get_worker_info
 
 from keepstep.errors import KeepstepError
+from keepstep.model_aware import sandboxing
 from keepstep.patching.patches import Patches
 from keepstep.transparent.integrations.sqlite import watch_connections
 from keepstep.transparent.undo.logged_changes import CheckpointPosition
@@ -61,19 +62,30 @@ class LoopFiles:
         if self._resume.has_loader_changes:
             tracker.spool.note_loader_changes()
 
-    def start(self, leave_sandbox: Callable[[], None]) -> None:
+    def start(self) -> None:
         """Log the script's changes, once this worker holds its rank's state."""
         if self._is_started:
             return
         self._is_started = True
         write_waiting_records()
-        leave_sandbox()
-        resume, self._resume = self._resume, None
+        sandboxing.leave_sandbox(self._session.log)
+        resume = self._resume
         self.step = self._session.machine.step_count - 1
         self._files.start(lambda: self.step, None if resume is None else resume.state())
         if resume is not None:
             resume.report()
             resume.finish()
+
+    def remove_again(self, removed: Sequence[str]) -> None:
+        """After a resume, take away the setup's files that the job had removed by its checkpoint.
+
+        That is no change of the script's, so a later resume must not undo it.
+        """
+        assert self._resume is not None
+        with tracker.suspended:
+            sandboxing.remove_again(removed)
+            # An earlier resume may have been killed before it got here.
+            self._resume.set_aside(filter(os.path.isfile, removed))
 
     def advance(self) -> None:
         """Call before the code that follows a commit, and before a save of the state that it starts from."""

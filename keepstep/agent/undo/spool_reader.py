@@ -160,9 +160,14 @@ class SpoolReader:
         first_step = self.step - RECENT_STEPS
         excess = len(self._recent) - MAX_RECENT // 2 if len(self._recent) > MAX_RECENT else 0
         kept = []
+        # A batch that was never delivered has no step of its own, and must not outlast the entry that voids it.
+        voids = (
+            entry for entry in self._recent if entry.kind is LoggedEffect.VOID and entry.step < first_step
+        )
+        voided = {time_ns for entry in voids for time_ns in entry.identity}
         for position, entry in enumerate(self._recent):
             step = self._step_of(entry)
-            if step >= first_step and position >= excess:
+            if step >= first_step and position >= excess and entry.time_ns not in voided:
                 kept.append(entry)
                 continue
             if position < excess:

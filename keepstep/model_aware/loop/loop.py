@@ -17,7 +17,6 @@ from torch.optim import Optimizer
 from keepstep.core.repeated_step import StepValues, with_other_batches
 from keepstep.core.worker.events import BlockEnded, ServeState, UpdateTorn
 from keepstep.errors import ProtectionError, StepInterrupted, UsageError
-from keepstep.model_aware import sandboxing
 from keepstep.model_aware.checkpointing.checkpointer import Checkpointer
 from keepstep.model_aware.checkpointing.interruption import ScriptInterrupter
 from keepstep.model_aware.collectives.interrupt import run_always_call_hooks
@@ -157,9 +156,7 @@ class Loop:
         self._replay: deque[TrackedBatch] = deque()
         self._trailing: list[TrackedBatch] = []  # served after the last update, until the loop has ended
         self._start_cursor: dict[str, Any] | None = None
-        self._stopped_cursor: dict[str, Any] | None = (
-            None  # the position while the loader's workers are stopped
-        )
+        self._stopped_cursor: dict[str, Any] | None = None  # while the loader's workers are stopped
         self._values_at_interrupt: dict[str, Any] | None = None
         self._clones_batches = False
         self._micro = 0
@@ -194,7 +191,8 @@ class Loop:
         # Another rank's setup may still need these files. After a failure they stay, and the loop deals with it.
         with contextlib.suppress(RuntimeError, OSError, ProtectionError):
             session.store.meet({"resumed": session.world_size}, timeout_s(session, "setup"), discard=True)
-            sandboxing.remove_again(self.checkpointer.removed_files)
+            self._files.remove_again(self.checkpointer.removed_files)
+            session.store.meet({"removed": session.world_size}, timeout_s(session, "setup"), discard=True)
 
     def next_step(self) -> Step:
         """Return the next step. Raises StopIteration when training is over."""
@@ -238,7 +236,7 @@ class Loop:
     def _use_real_files(self) -> None:
         # The rows of the batches that the loader has prefetched would stay in the sandbox.
         self._stop_loader()
-        self._files.start(lambda: sandboxing.leave_sandbox(self.session.log))
+        self._files.start()
         self._restart_loader()
 
     def _undo_files(self, step: int) -> None:

@@ -332,6 +332,10 @@ class FileReplay:
             return fate.path, flags  # what is still under its name may be incomplete, so it is written again
         if operation is not None and not fate.affected and not self._is_gone(os.path.dirname(path)):
             return path, flags
+        if flags & os.O_APPEND and fate.destroyer is not None:
+            # Repeated appends are skipped, so readers need the contents that the destroyer has kept.
+            self._copies.pop((fate.destroyer, fate.path), None)
+            return self._new_copy(path), flags | os.O_CREAT
         key = (fate.destroyer, fate.path) if operation is not None and fate.destroyer else (None, path)
         if key not in self._copies or operation is not None:
             copy = self._new_copy(path)

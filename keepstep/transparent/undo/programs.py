@@ -70,7 +70,8 @@ class ProgramRecorder:
             return {}
         tracker.add(step, LoggedEffect.PROGRAM)
         tracker.forget_new_files()
-        preloaded = environment.get(b"LD_PRELOAD", b"") + b":" + os.fsencode(hooks.path)
+        library = hooks.path_in(os.path.dirname(os.environ.get("KEEPSTEP_SOCKET", "")))
+        preloaded = environment.get(b"LD_PRELOAD", b"") + b":" + os.fsencode(library)
         return {b"LD_PRELOAD": preloaded, STEP_VARIABLE.encode(): b"%d" % step}
 
     def _system(self, original: Any, /, command: Any) -> Any:

@@ -82,12 +82,9 @@ class RecentChanges:
             if change.kind in (LoggedEffect.RENAME, LoggedEffect.REMOVE)
             for path in change.paths
         }
-        written = {
-            change.path for change in own if change.kind in _CREATIONS or change.kind is LoggedEffect.APPEND
-        }
         markers = {
             path
-            for path in written
+            for path in {change.path for change in own if change.kind in _CREATIONS}
             if moved.isdisjoint(coverage.lineage(path))
             and checkpoints.may_be_marker(path, is_last=path == own[-1].path and not self.was_struck)
         }

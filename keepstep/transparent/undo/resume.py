@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import os
+from collections.abc import Iterable
 from pathlib import Path
 
 from keepstep.checkpoint import layout
@@ -82,6 +84,12 @@ class ResumeUndo:
             self._lines.append(f"warning: the script's files may differ from an undisturbed run's: {reasons}")
         self._lines += describe(joint.own, self._aside, self._position.step)
         self._postpone(joint.own)
+
+    def set_aside(self, names: Iterable[str]) -> None:
+        """Move further files out of the script's way. Other ranks may do the same."""
+        for path in names:
+            with contextlib.suppress(OSError):
+                self._session.log(f"set aside {path} as {self._aside.move(path)}")
 
     def report(self) -> None:
         """Log what `undo` has done. Call it outside the sandbox, because the console hides a warm-up."""

@@ -192,7 +192,9 @@ class ScriptFiles:
         # If this worker is lost too, its successor inherits a journal that still has these files.
         for path in names:
             tracker.add(step, LoggedEffect.UNDONE, path)
+        undo.remember_rows(changes)
         result = undo.carry_out(RankChanges("", changes), UndoScope.ONE_RANK)
+        undo.confirm_cuts()
         undo.void(changes)
         self.undone_paths = names.difference(result.gone)
         self._gone_in_step = {path: stamp_of(path) for path in result.gone}
@@ -228,6 +230,7 @@ class ScriptFiles:
         self.note_recovery(session.generation_number)
         undo = self._new_undo(step)
         own.attempts = {}
+        undo.remember_rows(own.changes)
         joint = undo_together(
             session.store,
             session.rank,
@@ -235,6 +238,7 @@ class ScriptFiles:
             own,
             lambda share: undo.carry_out(share, UndoScope.STEP),
         )
+        undo.confirm_cuts()
         undo.void(own.changes)
         if is_replacement:
             self._undone.update(change.time_ns for change in own.changes)

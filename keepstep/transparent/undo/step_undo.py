@@ -9,11 +9,12 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 
-from keepstep.checkpoint.undo_log import JobPlace, LoggedEffect
+from keepstep.checkpoint.undo_log import HEAD_BYTES, WRITES, JobPlace, LoggedEffect
 from keepstep.transparent.sandbox import paths
-from keepstep.transparent.sandbox.originals import files
+from keepstep.transparent.sandbox.originals import files, posix
 from keepstep.transparent.undo import coverage
 from keepstep.transparent.undo.file_undo import FileUndo, UndoResult, UndoScope
 from keepstep.transparent.undo.past_changes import PastChange, RankChanges
@@ -22,6 +23,17 @@ from keepstep.transparent.undo.set_aside import StepSetAside, move_back
 from keepstep.transparent.undo.spool import MAX_COPY_BYTES
 from keepstep.transparent.undo.together import stamp_of
 from keepstep.transparent.undo.tracker import tracker
+
+MAX_REMEMBERED_BYTES = 16 << 20  # of one file
+
+
+@dataclass(slots=True)
+class _CutRows:
+    """A rank's rows in one file, which lay between `start` and `end`."""
+
+    start: int
+    end: int = 0
+    data: bytes = b""
 
 
 class StepUndo:
@@ -37,8 +49,31 @@ class StepUndo:
         folder = os.path.dirname(os.environ.get("KEEPSTEP_SOCKET") or tracker.spool.folder)
         self._aside = StepSetAside(place, name, folder, tracker.spool)
         self._result = UndoResult()
+        # Another rank may cut a file, but only this one can put its rows back before it writes the next ones.
+        self._cut_rows: dict[str, _CutRows] = {}
         self._rows: dict[str, bytes] = {}  # that were held back, by path
-        self._stamps: dict[str, list[int]] = {}  # of the files that may get something back
+        self._stamps: dict[str, list[int]] = {}  # of the files that this rank has set aside
+
+    def remember_rows(self, own: Sequence[PastChange]) -> None:
+        """Call before any rank undoes these changes. A loader writes its rows again only some steps later."""
+        logs = _logs_among(own)
+        for change in own:
+            if change.path in logs and change.kind in WRITES and not change.batch:
+                rows = self._cut_rows.setdefault(change.path, _CutRows(change.start))
+                with contextlib.suppress(OSError):
+                    end = posix.stat(change.path).st_size if change.is_open_ended else change.end
+                    start = max(change.start, rows.end)
+                    if start < end and len(rows.data) + end - start <= MAX_REMEMBERED_BYTES:
+                        rows.data += _read(change.path, start, end)
+                        rows.end = end
+
+    def confirm_cuts(self) -> None:
+        """Once all ranks have undone their changes, forget the rows that are still in their files."""
+        for path, rows in list(self._cut_rows.items()):
+            head = rows.data[:HEAD_BYTES]
+            with contextlib.suppress(OSError):
+                if _read(path, rows.start, rows.start + len(head)) == head:
+                    del self._cut_rows[path]
 
     def carry_out(self, changes: RankChanges, scope: UndoScope) -> UndoResult:
         """Change the files, and log that for a later resume."""
@@ -56,9 +91,7 @@ class StepUndo:
             tracker.add(
                 self.step, LoggedEffect.CUT, path, identity=[offset for part in ranges for offset in part]
             )
-        # A loader writes its rows again only some steps later.
-        of_loaders = {change.path for change in changes.changes if change.batch}
-        self._stamps = {path: stamp_of(path) for path in {*result.kept, *result.tails} - of_loaders}
+        self._stamps = {path: stamp_of(path) for path in result.kept.keys() - _logs_among(changes.changes)}
         return result
 
     def void(self, changes: Iterable[PastChange]) -> None:
@@ -86,7 +119,6 @@ class StepUndo:
     def _hold_back(self, descriptor: int, data: bytes) -> None:
         path = coverage.path_of(descriptor)
         self._rows[path] = self._rows.get(path, b"") + data
-        self._stamps[path] = stamp_of(path)
 
     def lines(self) -> list[str]:
         """Return what the log should say about the undo."""
@@ -95,32 +127,37 @@ class StepUndo:
     def finish(self, fetch_changes: Callable[[], Iterable[PastChange]]) -> list[str]:
         """Once the step has run again, put back what its changes have not replaced. Returns those paths."""
         atexit.unregister(self._write_held_rows)
-        repeated = fetch_changes() if self._stamps else ()
+        repeated = fetch_changes() if self._stamps or self._cut_rows or self._rows else ()
         touched = {
             folder for change in repeated for path in change.paths for folder in coverage.lineage(path)
         }
         returned = []
         for path, stamp in sorted(self._stamps.items()):
-            kept_at = self._result.kept.get(path)
+            kept_at = self._result.kept[path]
             is_replaced = (
                 path in touched or stamp_of(path) != stamp or (not stamp and coverage.is_temporary(path))
             )
             with contextlib.suppress(OSError):  # the log has said where it is
                 if not is_replaced:
-                    self._put_back(path, kept_at)
+                    with tracker.replacing(self.step, path):
+                        move_back(kept_at, path)
                     returned.append(path)
-                elif kept_at and (paths.is_directory(kept_at) or os.path.getsize(kept_at) > MAX_COPY_BYTES):
+                elif paths.is_directory(kept_at) or os.path.getsize(kept_at) > MAX_COPY_BYTES:
                     paths.remove_tree(kept_at)  # each failure would leave a save behind
+        for path in sorted({*self._cut_rows, *self._rows} - touched):
+            with contextlib.suppress(OSError), open(path, "ab") as file:
+                file.write(self._cut_rows.get(path, _CutRows(0)).data + self._rows.get(path, b""))
+                returned.append(path)
         return returned
 
-    def _put_back(self, path: str, kept_at: str | None) -> None:
-        rows = self._rows.get(path, b"")
-        if kept_at is not None:
-            with tracker.replacing(self.step, path):
-                move_back(kept_at, path)
-        elif (tail := self._result.tails.get(path)) is not None:
-            with files.open(tail, "rb") as file:
-                rows = file.read() + rows
-        if rows:
-            with open(path, "ab") as file:
-                file.write(rows)
+
+def _logs_among(changes: Sequence[PastChange]) -> set[str]:
+    """Return the files to which the changes have only added rows."""
+    others = (change for change in changes if change.kind not in (*WRITES, LoggedEffect.ENSURE))
+    written = {change.path for change in changes if change.kind in WRITES}
+    return written.difference(path for change in others for path in change.paths)
+
+
+def _read(path: str, start: int, end: int) -> bytes:
+    with files.open(path, "rb", buffering=0) as file:
+        return os.pread(file.fileno(), end - start, start)

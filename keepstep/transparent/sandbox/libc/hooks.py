@@ -7,16 +7,20 @@ import ctypes
 import errno
 import mmap
 import os
+import re
+import secrets
 import threading
 from collections.abc import Iterable, Iterator
 
 from keepstep.native.libraries import copy_hooks, load_hooks
-from keepstep.transparent.sandbox import kernel
+from keepstep.transparent.sandbox import kernel, paths
+from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.view import View
 
 #: Where the shared state starts in the file that holds the library.
 STATE_OFFSET = 1 << 20
 
+_PRELOAD_SEPARATOR = re.compile(r"[\s:]")
 _Path = ctypes.c_char * 4096
 
 
@@ -73,9 +77,24 @@ class RecordingHooks:
         for folder in unlogged:
             state.share(folder)
         library = load_hooks(descriptor)
-        self.path: str = library._name
+        self._own_path: str = library._name
+        self._lasting_path = ""
         self._suits = library.keepstep_suits
         self._suits.restype = ctypes.c_bool
+
+    def path_in(self, folder: str) -> str:
+        """Return the library's path for a program, which may start another just after this process was killed.
+
+        So it is a copy in the agent's `folder`, unless that is full or its files cannot be executed.
+        """
+        if not posix.access(self._lasting_path, os.X_OK):  # a cleanup may have removed it
+            self._lasting_path = ""
+            with contextlib.suppress(OSError):
+                if not posix.statvfs(folder).f_flag & os.ST_NOEXEC and not _PRELOAD_SEPARATOR.search(folder):
+                    paths.copy_file(self._own_path, path := f"{folder}/hooks-{secrets.token_hex(8)}.so")
+                    posix.chmod(path, 0o700)
+                    self._lasting_path = path
+        return self._lasting_path or self._own_path
 
     def suits(self, program: str) -> bool:
         """Return whether a program can load the library."""

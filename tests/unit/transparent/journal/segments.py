@@ -231,6 +231,17 @@ def appended_rows():
         file.write(b"two\n")
 
 
+def appended_read_and_replaced():
+    seen = []
+    save("written.csv")
+    for name in ("old.csv", "new.csv", "written.csv"):
+        with open(name, "a") as file:
+            file.write("row\n")
+        seen.append(Path(name).read_text())
+        save(name, "other")
+    return seen
+
+
 def output_under_names_of_tools():
     for folder in (".cache", "wandb", "run.tfevents"):
         os.mkdir(folder)

@@ -61,6 +61,16 @@ for digit in "12345": write("last", digit * {size}, "w"); commit(saves=False)
     assert job.versions() == ["0" * size]
 
 
+def test_undone_rows_of_a_batch_that_was_never_delivered_are_forgotten(job):
+    code = """
+time_ns = tracker.add(0, LoggedEffect.APPEND, "/a", batch="loader/7")
+tracker.add(1, LoggedEffect.VOID, identity=[time_ns])
+"""
+    served = serve(job.spool(code), 9)
+    assert b"loader/7" not in zlib.decompress(served.answer([0]))
+    served.close()
+
+
 def test_versions_and_logs_go_with_their_checkpoints(job):
     job.run('write("a", "1"); commit(); write("a", "2", "w")')
     job.resume_as("b-g0", 10)

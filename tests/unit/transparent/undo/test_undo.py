@@ -241,6 +241,15 @@ def test_large_version_is_not_copied(job):
     assert [path.stat().st_ino for path in job.checkpoints.glob("undo-log/versions/*")] == [inode]
 
 
+def test_program_logs_its_changes_after_its_rank_has_died(job, tmp_path):
+    (folder := tmp_path / "agent").mkdir()
+    code = """write("a", "1"); commit(); subprocess.Popen(["sh", "-c", "cat; mv a b"], stdin=subprocess.PIPE); os._exit(0)"""
+    job.run(code, KEEPSTEP_SOCKET=str(folder / "socket"))
+    assert job.files() == {"b": "1"}
+    job.undo()
+    assert job.files() == {"a": "1"}
+
+
 def test_program_without_the_hooks_runs_as_it_is(job):
     job.run('commit(); os.system("printf 1$LD_PRELOAD > a")', KEEPSTEP_SANDBOX="redirect")
     assert job.files() == {"a": "1"}
