@@ -156,7 +156,11 @@ class ChangeSpool:
             for made in (os.path.dirname(folder), folder):
                 with contextlib.suppress(OSError):
                     posix.mkdir(made, 0o700)
-            if (found := paths.status(folder)) and stat.S_ISDIR(found.st_mode) and not found.st_mode & 0o077:
+            found = paths.status(folder)
+            if found is None or not stat.S_ISDIR(found.st_mode) or found.st_mode & 0o077:
+                continue
+            # Another user may have made the hidden one. The checkpoints' server may map this user to another.
+            if found.st_uid == os.geteuid() or folder == self.versions:
                 yield folder
 
     def _version_name(self) -> str:

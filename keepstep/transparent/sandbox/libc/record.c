@@ -146,6 +146,7 @@ static bool link_into(char *version, const char *folder, const char *path, long 
     mkdir(strndupa(folder, strrchr(folder, '/') - folder), 0700);
     mkdir(folder, 0700);
     if (lstat(folder, &status) || !S_ISDIR(status.st_mode) || status.st_mode & 077) return false;
+    if (status.st_uid != geteuid() && strcmp(folder, state->versions)) return false;
     return snprintf(version, PATH_MAX, "%s/version-%d-%lld", folder, getpid(), time_ns) < PATH_MAX && !link(path, version);
 }
 
