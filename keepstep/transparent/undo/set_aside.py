@@ -51,6 +51,8 @@ class SetAside:
                 target = self._free_path(folder, path)
                 posix.rename(path, target)
             except OSError as failure:
+                if paths.status(path) is None:  # another rank was first
+                    raise
                 error = failure
             else:
                 return target
