@@ -48,7 +48,7 @@ def test_shards_that_were_never_protected_are_not_taken_for_corrupt_replicas(tmp
     "function",
     [
         "sandbox.recorder._open_for_writing",
-        "journal.service._open_for_writing",
+        "undo.tracker.ChangeTracker.begin",
         "capture.RouteTracker.record",
         "tensors.state_serving.StateServing.after_update",
     ],

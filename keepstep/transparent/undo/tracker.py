@@ -96,7 +96,7 @@ class ChangeTracker:
         self._own_files = re.compile(_SCRATCH)
         self._files: weakref.WeakKeyDictionary[Any, threading.Thread] = weakref.WeakKeyDictionary()
         self._ends: dict[int, int] = {}  # by descriptor, the least size that its file is known to have
-        self._sees_descriptors = False
+        self._sees_descriptors = self._is_installed = False
         # The step and the path of each file whose contents that step has made, so that they need no further entries.
         self._new: set[tuple[int, str]] = set()
         os.register_at_fork(after_in_child=self._after_fork)
@@ -108,6 +108,7 @@ class ChangeTracker:
         if self.patches is not None:
             return
         patches = self.patches = Patches()
+        self._is_installed = True
         for names, handler in (
             (("remove", "unlink"), self._remove),
             (("rmdir",), self._remove_directory),
@@ -198,6 +199,7 @@ class ChangeTracker:
         """Put the file functions back for good."""
         self.role = TrackerRole.SETUP
         self.on_read = None
+        self._is_installed = False
         if self.patches is not None:
             self.patches.remove()
         for file in list(self._files):
@@ -240,7 +242,7 @@ class ChangeTracker:
 
     def note_delivery(self, batch: str) -> None:
         """Note that the script has got a batch of a loader worker. See `LoggedEffect.DELIVERED`."""
-        if self.patches is not None and self.patches.active and self.spool.has_loader_changes():
+        if self._is_installed and self.spool.has_loader_changes():
             self.add(self.current_step(), LoggedEffect.DELIVERED, batch=batch)
 
     def note_database(self, path: str) -> None:
