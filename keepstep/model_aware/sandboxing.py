@@ -13,6 +13,7 @@ from keepstep.transparent import sandbox
 
 #: The result of `sandbox.describe_setup` in the first worker of this rank.
 _rank_setup = b""
+_rewritten: list[str] = []  # the existing files that a resumed rank's setup has written
 
 
 def contain(*, resumes: bool) -> None:
@@ -30,6 +31,7 @@ def end_setup(*, is_rank: bool) -> bytes:
     global _rank_setup
     sandbox.end_setup()
     if is_rank:
+        _rewritten[:] = sandbox.written_paths()
         _rank_setup = sandbox.describe_setup()
     return _rank_setup
 
@@ -53,9 +55,13 @@ def leave_sandbox(log: Callable[[str], object]) -> None:
         log(f"warning: {warning}")
 
 
-def remove_again(removed: Sequence[str]) -> None:
-    """After a resume, remove those of the saved `removed_files` that this process's setup has brought back."""
+def remove_again(removed: Sequence[str]) -> list[str]:
+    """After a resume, remove those of the saved `removed_files` that this process's setup has brought back.
+
+    Returns those that it has found in place, as after a resume that was killed before it got here.
+    """
     created = set(sandbox.kept_paths())
     for path in sorted(created.intersection(removed), reverse=True):
         with contextlib.suppress(OSError):  # it is gone, or holds other files
             (os.rmdir if os.path.isdir(path) and not os.path.islink(path) else os.unlink)(path)
+    return [path for path in _rewritten if path in removed]

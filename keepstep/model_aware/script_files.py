@@ -83,9 +83,7 @@ class LoopFiles:
         """
         assert self._resume is not None
         with tracker.suspended:
-            sandboxing.remove_again(removed)
-            # An earlier resume may have been killed before it got here.
-            self._resume.set_aside(filter(os.path.isfile, removed))
+            self._resume.set_aside(sandboxing.remove_again(removed))
 
     def advance(self) -> None:
         """Call before the code that follows a commit, and before a save of the state that it starts from."""

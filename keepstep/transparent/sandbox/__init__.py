@@ -18,6 +18,7 @@ from keepstep.transparent.sandbox.lifecycle import (
     has_dropped,
     input_differences,
     is_damaged,
+    keep_missing,
     kept_directories,
     kept_paths,
     leave,
@@ -42,6 +43,7 @@ from keepstep.transparent.sandbox.lifecycle import (
     wake,
     why_no_step,
     why_uncontained,
+    written_paths,
 )
 
 __all__ = [
@@ -56,6 +58,7 @@ __all__ = [
     "has_dropped",
     "input_differences",
     "is_damaged",
+    "keep_missing",
     "kept_directories",
     "kept_paths",
     "leave",
@@ -81,4 +84,5 @@ __all__ = [
     "wake",
     "why_no_step",
     "why_uncontained",
+    "written_paths",
 ]

@@ -22,7 +22,8 @@ ANY_FILE = "*"  # in `History.missed`, for a directory in which the setup has mi
 # A history is stored as a JSON list of these fields. Release 0.2.0 stored only the required ones, and releases up to
 # 0.4.0 stored no inputs.
 _REQUIRED_FIELDS = ("started_ns", "first_commit_ns", "preceding", "directories", "host", "written", "pauses")
-_STORED_FIELDS = (*_REQUIRED_FIELDS, "found", "missed", "inputs", "answers", "created", "start_directory")
+_LATER_FIELDS = ("found", "missed", "inputs", "answers", "created", "start_directory", "gone")
+_STORED_FIELDS = (*_REQUIRED_FIELDS, *_LATER_FIELDS)
 NEVER_NS = 1 << 62  # as `History.started_ns`, it makes every file older than the job, so that none is hidden
 
 
@@ -44,6 +45,7 @@ class History:
         answers: The first answers of its setup's requests. Only the agents' copy has them, and no checkpoint.
         created: The canonical paths that have appeared during its setup. A crowded directory has `ANY_FILE`.
         start_directory: Its working directory when `created` was recorded.
+        gone: What the job had removed of those by a checkpoint. A crowded directory would bring it back otherwise.
     """
 
     started_ns: int
@@ -59,6 +61,7 @@ class History:
     answers: str = ""
     created: tuple[str, ...] = ()
     start_directory: str = ""
+    gone: tuple[str, ...] = ()
 
     def encode(self) -> bytes:
         values = [getattr(self, name) for name in _STORED_FIELDS]
@@ -90,17 +93,21 @@ class History:
             answers=stored.get("answers", ""),
             created=tuple(stored.get("created", ())),
             start_directory=stored.get("start_directory", ""),
+            gone=tuple(stored.get("gone", ())),
         )
 
     def resumed(self, pauses: Iterable[tuple[int, int]]) -> History:
         """Return the history for a job that continues from a checkpoint."""
         latest = sorted({*(self.pauses or ()), *pauses})
         old, new = self.start_directory, os.getcwd()
-        created = tuple(
-            new + path[len(old) :] if path.startswith(f"{old}/") else path for path in self.created
+        created, gone = (
+            tuple(new + path[len(old) :] if path.startswith(f"{old}/") else path for path in names)
+            for names in (self.created, self.gone)
         )
         # Without a host, nothing counts as removed by the job: any storage may have been cleaned up since.
-        return dataclasses.replace(self, host="", pauses=tuple(latest), created=created, start_directory=new)
+        return dataclasses.replace(
+            self, host="", pauses=tuple(latest), created=created, start_directory=new, gone=gone
+        )
 
     def shares_storage(self, path: str) -> bool:
         """Whether this process would see what the rank has created at `path`."""
@@ -115,7 +122,7 @@ class History:
         # The storage of the workers' logs may hang.
         scripts = (path for path in own if not is_shared_with_job(path))
         missing = (path for path in scripts if _is_gone(path.removesuffix(f"/{ANY_FILE}")))
-        return set(filter(self.shares_storage, missing))
+        return {*self.gone, *filter(self.shares_storage, missing)}
 
     def without_removed(self) -> History:
         """Return the history for a checkpoint. A resume cannot tell the job's removals from a lost disk."""
@@ -124,7 +131,7 @@ class History:
             name: tuple(path for path in getattr(self, name) if path not in removed)
             for name in ("created", "directories", "written")
         }
-        return dataclasses.replace(self, **kept)  # type: ignore[arg-type]
+        return dataclasses.replace(self, gone=tuple(sorted(removed)), **kept)  # type: ignore[arg-type]
 
     def was_staged(self, born_ns: int, modified_ns: int) -> bool:
         """Whether a file was put here for a later job: during a pause, or as a copy of one older than the job."""

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import itertools
 import os
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import PurePath
 from typing import Any
 
@@ -239,11 +240,22 @@ def end_setup() -> None:
         _current.new_files.end_setup()
 
 
+def written_paths() -> list[str]:
+    """Return the first files whose changes the sandbox holds."""
+    return [] if _current is None else list(itertools.islice(_current.new_files.written(), MAX_CREATED))
+
+
+def keep_missing(names: Iterable[str]) -> None:
+    """Keep `leave` from creating these files."""
+    if _current is not None:
+        hiding = _current.view.hiding
+        hiding.history = dataclasses.replace(hiding.history, gone=(*hiding.history.gone, *names))
+
+
 def describe_setup() -> bytes:
     """In a model-aware rank, return a history that hides nothing, and tells which files its setup has created."""
     # In a resumed rank, those that the first run has created are older than this process.
-    written = () if _current is None else itertools.islice(_current.new_files.written(), MAX_CREATED)
-    created = find_created(process_start_ns(), os.getcwd(), written)
+    created = find_created(process_start_ns(), os.getcwd(), written_paths())
     return History(NEVER_NS, host=host_identity(), created=created).encode()
 
 

@@ -12,13 +12,14 @@ from keepstep.checkpoint import layout
 from keepstep.checkpoint.signing import UntrustedError, signing_key
 from keepstep.checkpoint.undo_log import JobPlace, LoggedEffect
 from keepstep.core.text import counted
+from keepstep.transparent import sandbox
 from keepstep.transparent.problems import list_reasons
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.history import host_identity
 from keepstep.transparent.undo import logged_changes
 from keepstep.transparent.undo.file_undo import NO_VERSION, FileUndo, UndoResult, UndoScope
 from keepstep.transparent.undo.logged_changes import ChangeReader, CheckpointPosition
-from keepstep.transparent.undo.past_changes import RankChanges
+from keepstep.transparent.undo.past_changes import PastChange, RankChanges
 from keepstep.transparent.undo.postponed import MAX_POSTPONED, PostponedFiles, UndoState
 from keepstep.transparent.undo.set_aside import ByteRange, SetAside
 from keepstep.transparent.undo.together import JointUndo, undo_together
@@ -77,6 +78,8 @@ class ResumeUndo:
         assert store is not None
         own = self._read()
         self._rewritten = {change.path for change in own.changes if change.kind is LoggedEffect.REWRITE}
+        # The repeated setup may have created them too, but the checkpoint has not seen them.
+        sandbox.keep_missing(_created_by(own.changes))
         self.has_loader_changes = any(change.batch for change in own.changes)
         joint = self._joint = undo_together(store, self._rank, self._session.world_size, own, self._carry_out)
         if joint.warnings:
@@ -86,7 +89,7 @@ class ResumeUndo:
         self._postpone(joint.own)
 
     def set_aside(self, names: Iterable[str]) -> None:
-        """Move further files out of the script's way. Other ranks may do the same."""
+        """Move further files out of the script's way, unless they are gone."""
         for path in names:
             with contextlib.suppress(OSError):
                 self._session.log(f"set aside {path} as {self._aside.move(path)}")
@@ -171,6 +174,16 @@ class ResumeUndo:
         files = [*passed, *result.postponed][-2 * MAX_POSTPONED :]
         self._postponed = PostponedFiles(files, self._aside, self._lines.append)
         self._postponed.before_step(self._position.step)
+
+
+def _created_by(changes: Iterable[PastChange]) -> list[str]:
+    """Return the paths that did not exist before the changes."""
+    is_new: dict[str, bool] = {}
+    for change in changes:
+        is_new.setdefault(change.path, change.kind in (LoggedEffect.CREATE, LoggedEffect.ENSURE))
+        if change.kind is LoggedEffect.RENAME:  # an entry for the file that it has replaced would precede it
+            is_new.setdefault(change.target, True)
+    return [path for path in is_new if is_new[path]]
 
 
 def describe(result: UndoResult, aside: SetAside, step: int) -> list[str]:
