@@ -76,7 +76,9 @@ class UndoLogWriter:
             (entry.step for entry in reversed(entries) if entry.kind is LoggedEffect.SAVED), self._saved_step
         )
         # A rank that changes no file has no log.
-        self._has_changes |= any(entry.path or entry.target for entry in entries) or self.failure is not None
+        self._has_changes |= self.failure is not None or any(
+            entry.path or entry.target or entry.kind is LoggedEffect.VOID for entry in entries
+        )
         if not self._has_changes:
             return
         if (failure := self.failure) is not None:

@@ -102,6 +102,8 @@ def _find_markers(operations: list[FileOperation], *, was_struck: bool) -> set[s
     moved = {
         path for change in changes if change.effect in NEED_PATH for path in (change.path, change.victim)
     }
+    # The rank may have died just after it had emptied one of these.
+    moved |= {change.path for change in changes if change.effect is Effect.WRITE and not change.creates_file}
     found = set()
     for change in changes:
         path = change.path

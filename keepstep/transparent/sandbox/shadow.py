@@ -120,13 +120,20 @@ class Shadow:
         paths.make_directories(self.root + parent.path)
         return self.root + entry.path
 
+    def _prepare_new(self, entry: ShadowEntry) -> str:
+        """Like `_prepare`, for a missing entry. A write through an alias whose file is gone would create a real one."""
+        copy = self._prepare(entry)
+        if entry.private and entry.location != copy and paths.link_target(copy) is not None:
+            posix.unlink(copy)
+        return copy
+
     def for_open(self, entry: ShadowEntry, flags: int) -> str:
         """Return the location to open for writing with these flags."""
         found = paths.status(entry.location)
         if found is None:
             if not flags & os.O_CREAT:
                 raise kernel.error(errno.ENOENT, entry.path)
-            return self._prepare(entry)
+            return self._prepare_new(entry)
         if flags & os.O_CREAT and flags & os.O_EXCL:
             raise kernel.error(errno.EEXIST, entry.path)
         if not stat.S_ISREG(found.st_mode) or entry.location == self.root + entry.path:
@@ -147,7 +154,7 @@ class Shadow:
         """Return the location at which to create a directory, link or special file."""
         if paths.status(entry.location):
             raise kernel.error(errno.EEXIST, entry.path)
-        return self._prepare(entry)
+        return self._prepare_new(entry)
 
     def remove(self, entry: ShadowEntry) -> None:
         """Remove a file, or a directory with its contents."""
@@ -160,7 +167,7 @@ class Shadow:
     def move(self, source: ShadowEntry, target: ShadowEntry) -> None:
         """Rename `source` to `target`, which does not exist."""
         self._prepare(source)
-        self._transfer(source, self._prepare(target))
+        self._transfer(source, self._prepare_new(target))
         self.remove(self.find(source.path, follow=False))
 
     def _transfer(self, source: ShadowEntry, target: str) -> None:

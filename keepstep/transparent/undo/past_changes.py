@@ -20,6 +20,7 @@ from keepstep.transparent.undo import coverage
 
 NO_STEP = 1 << 62  # ends a range of all later steps
 _MAX_WARNINGS = 20
+_OF_RECOVERY = (LoggedEffect.RECOVERED, LoggedEffect.UNDONE, LoggedEffect.CUT)
 
 
 class WorkerLog(NamedTuple):
@@ -150,7 +151,7 @@ class ChangeCollector:
         order: tuple[int, ...] = (depth, log.header.generation, -1)
         for entry in log.entries:
             # A recovery's cut precedes all that the ranks write in its generation. The log's own order always holds.
-            step = -1 if entry.kind is LoggedEffect.CUT else entry.step
+            step = -1 if entry.kind in _OF_RECOVERY else entry.step
             order = max(order, (depth, entry.generation or order[1], step, entry.meetings, entry.time_ns))
             if entry.kind is LoggedEffect.VOID:
                 voided.update(entry.identity)

@@ -232,6 +232,8 @@ const char *for_creation(struct entry *entry, mode_t mode) {
     bool is_top_level = (size_t)(strrchr(entry->path, '/') - entry->path) == strlen(state->system_temporary);
     if (is_top_level && !(mode & 077) && !entry->is_masked && with_temporary_name(entry->path, make_empty_file))
         return entry->path;
+    /* Like `Shadow._prepare_new`. */
+    if (entry->is_alias) unlinkat(UNFILTERED, entry->copy, 0);
     return prepare(entry) ? entry->copy : NULL;
 }
 

@@ -242,6 +242,17 @@ def appended_read_and_replaced():
     return seen
 
 
+def killed_after_emptying():
+    with open("notes", "a") as file:
+        file.write("\n")
+    seen = Path("notes").read_text()
+    with open("notes", "w") as file:
+        if os.environ["WORKER"] == "0":
+            crash()
+        file.write("[]")
+    return seen
+
+
 def output_under_names_of_tools():
     for folder in (".cache", "wandb", "run.tfevents"):
         os.mkdir(folder)
@@ -430,7 +441,7 @@ def prepare(folder):
     os.makedirs(f"{folder}/out/checkpoint-1")
     os.makedirs(f"{folder}/out/checkpoint-2")
     os.chdir(folder)
-    names = ["last.pt", "step-1.pt", "step-2.pt", "step-3.pt", "old.csv", "rows.lock"]
+    names = ["last.pt", "step-1.pt", "step-2.pt", "step-3.pt", "old.csv", "rows.lock", "notes"]
     names += ["out/checkpoint-1/model.bin", "out/checkpoint-2/model.bin"]
     for name in names:
         save(name, name)
@@ -523,12 +534,17 @@ def main(folder, name):
     for first in itertools.count():
         # In two runs of three, the second worker is killed too: before or after the place of the first.
         kills = [first, *{1: [first // 2], 2: [first + 3]}.get(first % 3, [])]
-        if segment in (marker, consumed_signal, signal_named_like_a_cache):  # they kill their own workers
+        if kills_itself := segment in (
+            marker,
+            consumed_signal,
+            signal_named_like_a_cache,
+            killed_after_emptying,
+        ):
             kills = [None]
         killed, outcome, reasons = run(segment, next(bases), kills)
         differs = outcome != expected and [outcome[0], sorted(outcome[1].items() ^ expected[1].items())]
         found.append({"kills": kills, "differs": differs, "reasons": reasons})
-        if killed < 1 or (first > 1 and segment in (marker, consumed_signal, signal_named_like_a_cache)):
+        if killed < 1 or (first > 1 and kills_itself):
             break
     print(json.dumps(found))
 

@@ -33,6 +33,7 @@ def runs_of(name, folder):
         *(
             "rewritten_history",
             "appended_rows",
+            "killed_after_emptying",
             "appended_read_and_replaced",
             "log_records",
             "marker_that_is_only_written",

@@ -319,6 +319,22 @@ def test_changes_through_descriptors_and_subclasses_are_contained(site):
     assert (site.cwd / "log.txt").stat().st_mtime_ns == changed_ns
 
 
+@pytest.mark.parametrize(
+    "write",
+    ['Path("log.1").write_text("new")', 'subprocess.run("printf new >> log.1", shell=True, check=True)'],
+)
+def test_write_under_the_new_name_of_a_file_that_the_job_has_since_removed(site, write):
+    site.write(FILES)
+    site.run(f"""
+        sandbox.enter()
+        os.rename("log.txt", "log.1")
+        job("rm log.txt")
+        {write}
+        assert Path("log.1").read_text() == "new"
+    """)
+    assert not list(site.cwd.glob("log*"))
+
+
 def test_copy_of_a_database_has_its_write_ahead_log(site):
     site.run("""
         import sqlite3

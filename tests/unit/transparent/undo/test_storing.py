@@ -38,6 +38,12 @@ def test_rank_that_changes_no_file_has_no_log(job):
     assert not (job.checkpoints / "undo-log").exists()
 
 
+def test_replacement_that_only_voids_entries_has_a_log(job):
+    job.run('commit(); tracker.add(1, LoggedEffect.CREATE, "/a", time_ns=7)')
+    job.run("tracker.add(1, LoggedEffect.VOID, identity=[7])", step=1)
+    assert not job.read(0).changes
+
+
 def test_log_needs_no_thread_of_the_script(job):
     job.run(f"{APPENDS}; assert threading.active_count() == 1; os._exit(0)")
     job.undo()

@@ -263,6 +263,14 @@ def test_rows_of_several_ranks_are_cut_at_the_first(job):
     assert (job.files(), job.kept()) == ({"a": "1"}, {"a.tail": "234"})
 
 
+def test_rows_of_a_restarted_loader_follow_the_cut_of_their_recovery(job):
+    cut = 'tracker.add(1, LoggedEffect.CUT, os.path.abspath("a"), identity=[1, 2])'
+    job.run(f"tracker.generation = 1; tracker.add(1, LoggedEffect.RECOVERED); {cut}", step=1)
+    (job.work / "a").write_text("12")
+    job.run('tracker.generation = 1; tracker.batch = "loader/0"; write("a", "3")', rank=1)
+    assert not job.undo().left and job.files() == {"a": "12"}
+
+
 def test_each_resume_undoes_only_what_no_earlier_one_has(job):
     job.run('write("a", "1"); commit(); write("a", "2"); commit(); write("a", "3"); os.mkdir("b")')
     job.undo(step=2)
