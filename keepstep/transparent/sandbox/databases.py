@@ -15,7 +15,7 @@ from typing import Any
 from keepstep.patching.patches import Patches
 from keepstep.transparent.sandbox.view import View
 
-_PARAMETERS = (
+CONNECT_PARAMETERS = (
     "timeout",
     "detect_types",
     "isolation_level",
@@ -46,7 +46,7 @@ class Databases:
         if self._root not in (name := os.fsdecode(database)):
             return original(database, *args, **kwargs)
         # The training thread closes it, whichever thread uses it.
-        options = dict(zip(_PARAMETERS, args, strict=False), **kwargs) | {"check_same_thread": False}
+        options = dict(zip(CONNECT_PARAMETERS, args, strict=False), **kwargs) | {"check_same_thread": False}
         factory = options.pop("factory", self._sqlite.Connection)
         connection = original(database, **options, factory=_remembering(factory))
         self._opened.append((connection, name.replace(self._root, "", 1), options))

@@ -18,18 +18,10 @@ from keepstep.patching.patches import Patches
 from keepstep.transparent import sandbox
 from keepstep.transparent.integrations.sqlite.recorder import RowRecorder, add_notice, verb_of
 from keepstep.transparent.journal import interception
+from keepstep.transparent.sandbox.databases import CONNECT_PARAMETERS
 from keepstep.transparent.undo.coverage import covers
 from keepstep.transparent.undo.tracker import tracker
 
-_PARAMETERS = (
-    "timeout",
-    "detect_types",
-    "isolation_level",
-    "check_same_thread",
-    "factory",
-    "cached_statements",
-    "uri",
-)
 CURSOR_RESULTS = ("lastrowid", "rowcount", "description")
 _PRAGMA = re.compile(r"\bPRAGMA\s+(?:main\.)?(\w+)\s*[=(][^;]*", re.IGNORECASE)
 # The file stores the other settings.
@@ -187,7 +179,7 @@ def _remembered(name: str) -> Callable[..., Any]:
 
 
 def _connect(original: Any, /, database: Any, *args: Any, **kwargs: Any) -> Any:
-    options = dict(zip(_PARAMETERS, args, strict=False), **kwargs)
+    options = dict(zip(CONNECT_PARAMETERS, args, strict=False), **kwargs)
     path = _file_of(os.fsdecode(database), is_uri=bool(options.get("uri")))
     with interception.bypassed():
         is_covered = path is not None and covers(path)
