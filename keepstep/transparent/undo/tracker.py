@@ -96,6 +96,7 @@ class ChangeTracker:
         self._own_files = re.compile(_SCRATCH)
         self._files: weakref.WeakKeyDictionary[Any, threading.Thread] = weakref.WeakKeyDictionary()
         self._ends: dict[int, int] = {}  # by descriptor, the least size that its file is known to have
+        self._opened_as: dict[int, str] = {}  # by descriptor; these paths are known to be covered
         self._sees_descriptors = self._is_installed = False
         # The step and the path of each file whose contents that step has made, so that they need no further entries.
         self._new: set[tuple[int, str]] = set()
@@ -425,7 +426,7 @@ class ChangeTracker:
 
     def _note_opened(self, descriptor: int) -> None:
         self._ends[descriptor] = os.fstat(descriptor).st_size
-        self.names[descriptor] = coverage.path_of(descriptor)
+        self.names[descriptor] = self._opened_as[descriptor] = coverage.path_of(descriptor)
 
     def _watch_descriptor(self, descriptor: int) -> None:
         self._note_opened(descriptor)
@@ -441,6 +442,8 @@ class ChangeTracker:
         """Return the name of an open file of the script. A descriptor's number may have been reused."""
         with contextlib.suppress(OSError):
             path = coverage.path_of(descriptor)
+            if not is_new and path == self._opened_as.get(descriptor):
+                return path
             if path.startswith("/") and not path.endswith(" (deleted)") and self._is_covered(path):
                 return path if not is_new or stat.S_ISREG(os.fstat(descriptor).st_mode) else None
         return None
