@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import subprocess
 
 import pytest
 
@@ -85,6 +86,9 @@ def test_rollback_leaves_each_row_once(tmp_path):
 def test_script_reads_the_version_that_its_checkpoint_saw(tmp_path):
     job = job_in(tmp_path, script="reloads_weights.py", spares=1)
     first = run_protected(tmp_path / "first", job, power_cut(13, at=22))
+    # After a copy, all files are younger than the job, like those that the sandbox hides.
+    old = job.checkpoints.rename(tmp_path / "old")
+    subprocess.run(["cp", "-r", old, job.checkpoints], check=True)
     second = run_protected(tmp_path / "second", job, after=first)
     assert "restored the files of step 13: good.pt" in second.console, second.describe()
     assert_continues(run_baseline(tmp_path / "baseline", job), first, second)

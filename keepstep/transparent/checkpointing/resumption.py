@@ -120,7 +120,7 @@ class Resumption(StateSource):
         position = CheckpointPosition(
             saved.attempt if saved else "", stored.header.step, stored.header.saved_ns
         )
-        self._files = ResumeUndo(session, launch.original().directory, position, saved)
+        self._files = ResumeUndo(session, launch.original().directory, position, saved, stored.key)
         # The clocks were set before the script's first line. From the saved reading, a restore would count the queue.
         state = dataclasses.replace(record.state, clocks=clocks.read())
         if not session.checkpoints.is_rollback:

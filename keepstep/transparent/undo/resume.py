@@ -43,6 +43,7 @@ class ResumeUndo:
 
     Args:
         saved: What a transparent checkpoint holds about the undo log. Earlier releases have stored none.
+        key: The checkpoints' signing key, where the sandbox may hide its file.
 
     Attributes:
         has_loader_changes: Whether this rank's loader workers write files.
@@ -54,12 +55,14 @@ class ResumeUndo:
         start_directory: str,
         position: CheckpointPosition,
         saved: UndoState | None = None,
+        key: bytes = b"",
     ) -> None:
         assert session.rank is not None
         self.has_loader_changes = False
         self._session = session
         self._rank = session.rank
         self._saved = saved
+        self._key = key
         self._position = position
         self._attempt = attempt_name(session)
         self._place = JobPlace(
@@ -147,7 +150,7 @@ class ResumeUndo:
         if not paths.is_directory(f"{self._place.checkpoints}/{layout.UNDO_LOG}"):
             return RankChanges(host)
         try:
-            key = signing_key(Path(self._place.checkpoints))
+            key = self._key or signing_key(Path(self._place.checkpoints))
         except (OSError, UntrustedError) as error:
             return RankChanges(host, warnings=[f"the undo log cannot be read ({error})"])
         limit = min(_MAX_JOB_CHANGES // world_size, _MAX_RANK_CHANGES) if self._rank else _MAX_RANK_CHANGES
