@@ -26,6 +26,7 @@ _TAKES_LOCKS = tuple(
         "transparent/commit/",
         "transparent/journal/",
         "transparent/tensors/",
+        "transparent/undo/",  # it also stands between Keepstep and `os.kill`
         "worker/groups/",
         "worker/mirror/",
         "worker/session/session.py",

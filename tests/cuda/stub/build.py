@@ -36,6 +36,8 @@ def environment(messages: Path) -> dict[str, str]:
         (messages / f"dev/nvidia{name}").touch()
     return {
         "CUDA_STUB_DIR": str(messages),
+        # A sandbox shares this cache with the job, as it does the shared memory of the real NCCL.
+        "CUDA_CACHE_PATH": str(messages),
         "LD_PRELOAD": prepend("LD_PRELOAD", library),
         "LD_LIBRARY_PATH": prepend("LD_LIBRARY_PATH", library.parent),
         "PYTHONPATH": prepend("PYTHONPATH", HERE / "startup", ROOT),
