@@ -13,11 +13,14 @@ from typing import Any
 
 from torch.utils.data import get_worker_info
 
+from keepstep.core.types import Course
 from keepstep.errors import KeepstepError
 from keepstep.model_aware import sandboxing
 from keepstep.patching.patches import Patches
 from keepstep.transparent.integrations.sqlite import watch_connections
 from keepstep.transparent.undo.logged_changes import CheckpointPosition
+from keepstep.transparent.undo.past_changes import PastChange
+from keepstep.transparent.undo.recent_changes import creates_empty_marker
 from keepstep.transparent.undo.resume import ResumeUndo
 from keepstep.transparent.undo.service import ScriptFiles
 from keepstep.transparent.undo.threads import write_waiting_records
@@ -115,10 +118,17 @@ class LoopFiles:
             repeats: Whether this rank, if it is a survivor, has begun an iteration that it is going to run again.
             restarts_loader: Whether it is going to fetch again the batches that it has not committed.
         """
+        plan = self._session.machine.recovery_plan
+        # If no rank was lost, this one may have caused the failure, and have left a marker against it.
+        keeps_markers = plan is not None and set(plan.courses.values()) == {Course.KEEP}
+
+        def is_repeated(change: PastChange) -> bool:
+            if change.batch:
+                return restarts_loader
+            return repeats and not (keeps_markers and creates_empty_marker(change))
+
         undo = self._files.undo_interrupted_step(
-            step,
-            is_replacement=not self._is_started,
-            choose=lambda change: restarts_loader if change.batch else repeats,
+            step, is_replacement=not self._is_started, choose=is_repeated
         )
         for reason in undo.problems:
             self._session.inexact.mark(reason, once=True)

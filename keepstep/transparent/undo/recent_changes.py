@@ -111,6 +111,10 @@ class RecentChanges:
             chosen = related
 
 
+def creates_empty_marker(change: PastChange) -> bool:
+    return change.kind in _CREATIONS and checkpoints.may_be_marker(change.path, is_last=False)
+
+
 def _concerns(changed: Iterable[str], names: set[str], above: set[str]) -> bool:
     """Whether a change is of one of `names`, of a directory above one, or of a file below one."""
     return any(path in above or not names.isdisjoint(coverage.lineage(path)) for path in changed)
