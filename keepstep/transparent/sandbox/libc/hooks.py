@@ -27,6 +27,7 @@ _Path = ctypes.c_char * 4096
 class _State(ctypes.Structure):
     """`struct state` of sandbox.h."""
 
+    shared_bytes: int
     _fields_ = (
         ("is_active", ctypes.c_uint64),
         ("exempt_thread", ctypes.c_uint64),
@@ -45,7 +46,7 @@ class _State(ctypes.Structure):
         item = os.fsencode(folder) + b"\0"
         if b"\0" + item in b"\0" + bytes(self.shared):
             return
-        start: int = self.shared_bytes
+        start = self.shared_bytes
         end = start + len(item)
         if end > len(self.shared):
             raise OSError(errno.ENOSPC, "The sandbox cannot share more cache directories", folder)

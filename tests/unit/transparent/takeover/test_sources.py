@@ -199,7 +199,7 @@ def test_replacement_reports_changed_inputs_as_inexact(make_replacement, session
     source.end_warm_up()
     source.resume(None)
     assert [event.reason for event in session.sent(RecoveryInexact)] == ["train.bin has changed"]
-    expected = ["leave_sandbox", "undo_lost_segment", "on_restored"]
+    expected = ["undo_lost_segment", "leave_sandbox", "on_restored"]
     assert calls_of(parts, expected) == expected
 
 
@@ -218,7 +218,7 @@ def test_replacement_tells_a_storage_failure_from_a_bad_snapshot(make_replacemen
 @pytest.fixture
 def make_resumption(session, parts, stand_in, monkeypatch):
     stand_in(resumption, "record_codec", "identity", "with_advice", "serialization", "StoredTensors")
-    stand_in(resumption, "default_store")
+    stand_in(resumption, "default_store", "launch")
     monkeypatch.setattr(resumption.Resumption, "_settle_changes", lambda *_: ([], []))
     parts.record_codec.return_value = RecordCodec("token", "job", 1)
     parts.with_advice.side_effect = lambda reason, _: reason
