@@ -51,7 +51,9 @@ def run(run_dir: Path, saved: Path, script: tuple[str, ...], every: str = "1h", 
 def test_every_kind_of_parallelism_resumes_exactly_and_loads_in_plain_pytorch(tmp_path):
     """The job resumes twice: past a corrupt checkpoint, and from one that survivors saved from a mirror."""
     saved = tmp_path / "saved"
-    baseline = run(tmp_path / "0", saved, (*EVERY_KIND, "--weights", str(tmp_path)), "3steps", ranks=4)
+    (written := tmp_path / "written").mkdir()
+    baseline = run(tmp_path / "0", saved, (*EVERY_KIND, "--weights", str(written)), "3steps", ranks=4)
+    weights = written.rename(tmp_path / "weights")  # a resume would set them aside
     *newer, oldest = list_checkpoints(saved)  # a slow disk skips some
     assert oldest.step == 3
     for entry in newer:
@@ -84,7 +86,7 @@ def test_every_kind_of_parallelism_resumes_exactly_and_loads_in_plain_pytorch(tm
     [incident] = second.ledger("incident_closed")
     assert incident["steps_lost"] == 0 and incident["bit_exact"], incident
     assert_continues(baseline.reports, [first.reports, second.reports], [3, 8])
-    run_without_keepstep(LOAD_WEIGHTS, tmp_path, 3, saved / oldest.name, 8, saved / rescued.name)
+    run_without_keepstep(LOAD_WEIGHTS, weights, 3, saved / oldest.name, 8, saved / rescued.name)
 
 
 def test_replica_saves_a_dead_rank_with_its_own_per_rank_state(tmp_path, references):
