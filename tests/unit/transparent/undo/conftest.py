@@ -1,3 +1,5 @@
+"""A job in a temporary folder."""
+
 import pytest
 
 from tests.unit.transparent.undo.logged_job import LoggedJob
