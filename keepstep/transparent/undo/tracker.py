@@ -476,17 +476,23 @@ class ChangeTracker:
         step = self.step_of_caller()
         if step is None or (path := self._written_path(descriptor)) is None or not (view := bytes_of(data)):
             return write()
-        is_appending = open_files.is_appending(descriptor)
-        # A file that the repetition has created or emptied needs its contents. A loader worker does not note which.
-        is_old = is_appending if self.role is TrackerRole.LOADER_WORKER else (step, path) not in self._new
-        if self.divert is not None and is_old:
+        if self.divert is not None and self._has_earlier_rows(step, path, descriptor):
             self.divert(descriptor, bytes(view))
             return len(view)
-        if not is_appending:
+        if not open_files.is_appending(descriptor):
             return self._continue(step, path, descriptor, view, write)
         return self.on_append(
             descriptor, view, functools.partial(self._append, step, path, descriptor, view, write)
         )
+
+    def _has_earlier_rows(self, step: int, path: str, descriptor: int) -> bool:
+        """A file that a repetition has created or emptied needs its contents, as does a download on a new node."""
+        if self.role is TrackerRole.LOADER_WORKER:  # which does not see its files being opened
+            if not open_files.is_appending(descriptor):
+                return False
+            if not os.fstat(descriptor).st_size:
+                self._new.add((step, path))
+        return (step, path) not in self._new
 
     def _append(
         self, step: int, path: str, descriptor: int, view: memoryview, write: Callable[[], int]

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from keepstep.transparent import loaders
 from keepstep.transparent.loaders import checkpoints, progress, restartable, worker
+from keepstep.transparent.undo.tracker import tracker
 from tests.unit.transparent.loaders.agents import eager_copies
 from tests.unit.transparent.loaders.restoring import patched, restored
 
@@ -38,7 +39,7 @@ class Reads:
         self.path = str(path)
 
     def __call__(self, row):
-        with open(self.path, "a") as file:
+        with tracker.suspended, open(self.path, "a") as file:  # or a repeated batch's rows would be dropped
             file.write(".")
         return row
 

@@ -271,6 +271,14 @@ def test_rows_of_a_restarted_loader_follow_the_cut_of_their_recovery(job):
     assert not job.undo().left and job.files() == {"a": "12"}
 
 
+def test_repeating_loader_worker_drops_its_rows_but_fills_new_files(job):
+    job.run(
+        'write("log", "1"); commit(); tracker.become_loader_worker(); tracker.divert = lambda descriptor, data: None\n'
+        'write("log", "1"); write("download", "1"); write("download", "2"); write("cache", "3", "w")'
+    )
+    assert job.files() == {"log": "1", "download": "12", "cache": "3"}
+
+
 def test_each_resume_undoes_only_what_no_earlier_one_has(job):
     job.run('write("a", "1"); commit(); write("a", "2"); commit(); write("a", "3"); os.mkdir("b")')
     job.undo(step=2)
