@@ -76,8 +76,11 @@ def test_other_signals_are_deferred_each_time_unless_native_code_handles_them() 
 
 INTERRUPTED_APPEND = """
 import logging, signal, sys, time
+from keepstep.checkpoint.undo_log import LogHeader
 from keepstep.transparent.journal import interception, outputs
 from keepstep.transparent.journal.operations import JournalWriter
+from keepstep.transparent.undo import open_files
+from keepstep.transparent.undo.tracker import tracker
 from keepstep.worker.process import stop_signal
 
 path, case = sys.argv[1:]
@@ -85,7 +88,7 @@ signal.signal(signal.SIGTERM, lambda *_: sys.exit(3))
 if case == "deferred":
     stop_signal.defer(["SIGTERM"], lambda name: True, 60)
     stop_signal.deliver("SIGTERM")
-    stop_signal.uninterruptible = interception.WRITING_CODE
+    stop_signal.uninterruptible = open_files.WRITING_CODE
 
 def after_write(*_):
     outputs.output_tracker.note_append = lambda *_: None
@@ -95,6 +98,7 @@ def after_write(*_):
 outputs.output_tracker.note_append = after_write
 logging.basicConfig(filename=path, format="%(message)s")
 interception.install().begin_segment(lambda: JournalWriter(lambda *_: None, ""))
+tracker.begin(LogHeader("", "", ""))
 if case == "log":
     logging.error("row")
 else:
