@@ -65,6 +65,7 @@ class LoggedEffect(enum.StrEnum):
     EXIT = "exit"  # the log is complete
 
 
+CREATIONS = (LoggedEffect.CREATE, LoggedEffect.ENSURE)
 WRITES = (LoggedEffect.APPEND, LoggedEffect.WRITE)
 
 

@@ -147,6 +147,11 @@ class RecoveryPlan:
     courses: Mapping[int, Course]
     reason: str
 
+    @property
+    def keeps_all(self) -> bool:
+        """Whether every member keeps its own state, as when no rank was lost."""
+        return set(self.courses.values()) == {Course.KEEP}
+
 
 @message("StatePart")
 class StatePart:

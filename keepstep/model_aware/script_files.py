@@ -13,7 +13,6 @@ from typing import Any
 
 from torch.utils.data import get_worker_info
 
-from keepstep.core.types import Course
 from keepstep.errors import KeepstepError
 from keepstep.model_aware import sandboxing
 from keepstep.patching.patches import Patches
@@ -120,7 +119,7 @@ class LoopFiles:
         """
         plan = self._session.machine.recovery_plan
         # If no rank was lost, this one may have caused the failure, and have left a marker against it.
-        keeps_markers = plan is not None and set(plan.courses.values()) == {Course.KEEP}
+        keeps_markers = plan is not None and plan.keeps_all
 
         def is_repeated(change: PastChange) -> bool:
             if change.batch:

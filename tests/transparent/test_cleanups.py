@@ -239,7 +239,7 @@ def test_batches_and_semaphores_of_loader_workers_end_with_their_processes(job, 
     )
     job.until(lambda: "recoveries are verified" in job.output, "a drill")
     # The descriptor keeps the job's own /dev/shm after its end.
-    memory = os.open(f"/proc/{job.process.pid}/root/dev/shm", os.O_RDONLY)
+    memory = os.open(Path("/proc", str(job.process.pid), "root", "dev/shm"), os.O_RDONLY)
     request.addfinalizer(lambda: os.close(memory))
 
     def creators() -> set[int]:

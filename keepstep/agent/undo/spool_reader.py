@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
 from keepstep.checkpoint import undo_log
-from keepstep.checkpoint.undo_log import FileIdentity, LoggedChange, LoggedEffect, LogHeader
+from keepstep.checkpoint.undo_log import CREATIONS, FileIdentity, LoggedChange, LoggedEffect, LogHeader
 
 # A recovery may go back two steps, and an emergency save one.
 RECENT_STEPS = 3
@@ -26,7 +26,7 @@ ROTATION_BYTES = 1 << 20
 MAX_BACKLOG_BYTES = 8 << 20
 TOO_FAST = "the script changes files too often"
 
-_NEW_CONTENTS = (LoggedEffect.CREATE, LoggedEffect.ENSURE, LoggedEffect.REWRITE, LoggedEffect.UPDATE)
+_NEW_CONTENTS = (*CREATIONS, LoggedEffect.REWRITE, LoggedEffect.UPDATE)
 
 
 class Shipment(NamedTuple):

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from keepstep.core.causes import RecoveryFault
-from keepstep.core.types import Course, Generation, Vote
+from keepstep.core.types import Generation, Vote
 from keepstep.core.worker.events import (
     ApplyUpdate,
     CastVote,
@@ -194,7 +194,7 @@ class Recovery:
         """Fail a retry by the same workers if it cannot rewind all the state on which the training depends."""
         session = self._session
         plan = session.machine.recovery_plan
-        is_retry = self.in_step and plan is not None and set(plan.courses.values()) == {Course.KEEP}
+        is_retry = self.in_step and plan is not None and plan.keeps_all
         if not is_retry or (reason := why_unrestorable(session.inexact.reasons())) is None:
             return
         assert session.store is not None

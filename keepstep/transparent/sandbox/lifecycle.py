@@ -241,7 +241,7 @@ def end_setup() -> None:
 
 
 def written_paths() -> list[str]:
-    """Return the first files whose changes the sandbox holds."""
+    """Return up to `MAX_CREATED` of the files that this process has written in the sandbox."""
     return [] if _current is None else list(itertools.islice(_current.new_files.written(), MAX_CREATED))
 
 

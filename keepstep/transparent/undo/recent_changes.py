@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
-from keepstep.checkpoint.undo_log import JobPlace, LoggedChange, LoggedEffect, LogHeader
+from keepstep.checkpoint.undo_log import CREATIONS, JobPlace, LoggedChange, LoggedEffect, LogHeader
 from keepstep.transparent.sandbox import checkpoints
 from keepstep.transparent.sandbox.history import host_identity
 from keepstep.transparent.undo import coverage, storage
@@ -19,8 +19,6 @@ from keepstep.transparent.undo.past_changes import (
     WorkerLog,
 )
 from keepstep.wire.store_batch import unpack_parts
-
-_CREATIONS = (LoggedEffect.CREATE, LoggedEffect.ENSURE)
 
 
 @dataclass(slots=True)
@@ -84,7 +82,7 @@ class RecentChanges:
         }
         markers = {
             path
-            for path in {change.path for change in own if change.kind in _CREATIONS}
+            for path in {change.path for change in own if change.kind in CREATIONS}
             if moved.isdisjoint(coverage.lineage(path))
             and checkpoints.may_be_marker(path, is_last=path == own[-1].path and not self.was_struck)
         }
@@ -99,7 +97,7 @@ class RecentChanges:
         changes = [
             change
             for change in self.found.changes
-            if not (change.kind in _CREATIONS and change.path in directories)
+            if not (change.kind in CREATIONS and change.path in directories)
         ]
         chosen = [change for change in changes if not change.is_journaled]
         while True:
@@ -112,7 +110,8 @@ class RecentChanges:
 
 
 def creates_empty_marker(change: PastChange) -> bool:
-    return change.kind in _CREATIONS and checkpoints.may_be_marker(change.path, is_last=False)
+    """Whether a change has created a file that is still empty, and may tell the script to skip something."""
+    return change.kind in CREATIONS and checkpoints.may_be_marker(change.path, is_last=False)
 
 
 def _concerns(changed: Iterable[str], names: set[str], above: set[str]) -> bool:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from keepstep.checkpoint import layout
 from keepstep.checkpoint.signing import UntrustedError, signing_key
-from keepstep.checkpoint.undo_log import JobPlace, LoggedEffect
+from keepstep.checkpoint.undo_log import CREATIONS, JobPlace, LoggedEffect
 from keepstep.core.text import counted
 from keepstep.transparent import sandbox
 from keepstep.transparent.problems import list_reasons
@@ -183,7 +183,7 @@ def _created_by(changes: Iterable[PastChange]) -> list[str]:
     """Return the paths that did not exist before the changes."""
     is_new: dict[str, bool] = {}
     for change in changes:
-        is_new.setdefault(change.path, change.kind in (LoggedEffect.CREATE, LoggedEffect.ENSURE))
+        is_new.setdefault(change.path, change.kind in CREATIONS)
         if change.kind is LoggedEffect.RENAME:  # an entry for the file that it has replaced would precede it
             is_new.setdefault(change.target, True)
     return [path for path in is_new if is_new[path]]

@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
-from keepstep.checkpoint.undo_log import JobPlace, LoggedEffect, LogHeader
+from keepstep.checkpoint.undo_log import CREATIONS, JobPlace, LoggedEffect, LogHeader
 from keepstep.core.causes import RecoveryFault
 from keepstep.errors import KeepstepError
 from keepstep.transparent.sandbox import paths
@@ -29,7 +29,7 @@ from keepstep.worker.process import stop_signal
 from keepstep.worker.session.recovery.recovery_steps import exit_unrestored, report_inexact
 from keepstep.worker.session.session import Session
 
-_OPENINGS = (LoggedEffect.CREATE, LoggedEffect.ENSURE, LoggedEffect.REWRITE)
+_OPENINGS = (*CREATIONS, LoggedEffect.REWRITE)
 
 
 class ScriptFiles:

@@ -51,7 +51,7 @@ class StepUndo:
         self._result = UndoResult()
         # Another rank may cut a file, but only this one can put its rows back before it writes the next ones.
         self._cut_rows: dict[str, _CutRows] = {}
-        self._rows: dict[str, bytes] = {}  # that were held back, by path
+        self._held_rows: dict[str, bytes] = {}  # by path
         self._stamps: dict[str, list[int]] = {}  # of the files that this rank has set aside
 
     def remember_rows(self, own: Sequence[PastChange]) -> None:
@@ -108,17 +108,17 @@ class StepUndo:
         if tracker.divert == self._hold_back:
             tracker.end_step()
             tracker.divert = None
-            tracker.follow_ends(self._rows)
+            tracker.follow_ends(self._held_rows)
 
     def _write_held_rows(self) -> None:
         self.stop_holding_back()
-        for path, rows in self._rows.items():
+        for path, rows in self._held_rows.items():
             with contextlib.suppress(OSError), open(path, "ab") as file:
                 file.write(rows)
 
     def _hold_back(self, descriptor: int, data: bytes) -> None:
         path = coverage.path_of(descriptor)
-        self._rows[path] = self._rows.get(path, b"") + data
+        self._held_rows[path] = self._held_rows.get(path, b"") + data
 
     def lines(self) -> list[str]:
         """Return what the log should say about the undo."""
@@ -127,7 +127,7 @@ class StepUndo:
     def finish(self, fetch_changes: Callable[[], Iterable[PastChange]]) -> list[str]:
         """Once the step has run again, put back what its changes have not replaced. Returns those paths."""
         atexit.unregister(self._write_held_rows)
-        repeated = fetch_changes() if self._stamps or self._cut_rows or self._rows else ()
+        repeated = fetch_changes() if self._stamps or self._cut_rows or self._held_rows else ()
         touched = {
             folder for change in repeated for path in change.paths for folder in coverage.lineage(path)
         }
@@ -144,9 +144,9 @@ class StepUndo:
                     returned.append(path)
                 elif paths.is_directory(kept_at) or os.path.getsize(kept_at) > MAX_COPY_BYTES:
                     paths.remove_tree(kept_at)  # each failure would leave a save behind
-        for path in sorted({*self._cut_rows, *self._rows} - touched):
+        for path in sorted({*self._cut_rows, *self._held_rows} - touched):
             with contextlib.suppress(OSError), open(path, "ab") as file:
-                file.write(self._cut_rows.get(path, _CutRows(0)).data + self._rows.get(path, b""))
+                file.write(self._cut_rows.get(path, _CutRows(0)).data + self._held_rows.get(path, b""))
                 returned.append(path)
         return returned
 

@@ -486,7 +486,10 @@ class ChangeTracker:
         )
 
     def _has_earlier_rows(self, step: int, path: str, descriptor: int) -> bool:
-        """A file that a repetition has created or emptied needs its contents, as does a download on a new node."""
+        """Whether the file already holds what this repetition writes.
+
+        It does not if the repetition has created or emptied it, as with a download on a new node.
+        """
         if self.role is TrackerRole.LOADER_WORKER:  # which does not see its files being opened
             if not open_files.is_appending(descriptor):
                 return False

@@ -196,7 +196,7 @@ def test_replacement_keeps_its_id_if_the_rank_has_not_used_its_own(install, sour
 def test_id_in_the_journal_or_the_snapshot_is_taken_by_each_later_replacement(install, value, name):
     source = f"state = {value}"
     rank = install(source)
-    page = f"/work/run-{eval(name, rank)}.log".encode()
+    page = f"/data/run-{eval(name, rank)}.log".encode()
     first, passed_on = restored(install, source, "", after_writing(), page)
     second, _ = restored(install, source, "", passed_on)
     assert first["state"] == second["state"] == rank["state"]
